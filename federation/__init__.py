@@ -18,7 +18,7 @@ Terms used throughout the package:
 - An *origin* is a writer: a controller and the *incarnation* of its log. A restore starts a new incarnation.
 - A *stream* is the hash-chained sequence of events from one origin, in one domain and *lane* (control, state, telemetry
   or audit).
-- A *run* is a batch of consecutive events from one stream. Its *signature* is the writer's signature over the hash
+- A *batch* consists of consecutive events from one stream. Its writer's *signature* covers the hash
   chain.
-- A *commit* is one entry in a controller's log, identified by its *offset*. It can contain runs from many streams.
+- A *commit* is one entry in a controller's log, identified by its *offset*. It can contain batches from many streams.
 """

@@ -160,15 +160,15 @@ class MemoryController:
         self.submit(lambda p: p.write(*key, spec, principal="user:test"))
 
     def receive_from(self, other: MemoryController) -> None:
-        """Receives all runs of the other controller's log that are missing here, in one commit each."""
+        """Receives all batches of the other controller's log that are missing here, in one commit each."""
         for commit in other.commits:
-            for run in commit.runs:
-                if run.stream.controller != self.name:
-                    self.receive(other.name, run)
+            for batch in commit.batches:
+                if batch.stream.controller != self.name:
+                    self.receive(other.name, batch)
 
-    def receive(self, peer: str, run: event_pb2.Run) -> None:
-        """Receives one run."""
-        result = self.submit(lambda proposal: proposal.receive(peer, run))
+    def receive(self, peer: str, batch: event_pb2.EventBatch) -> None:
+        """Receives one batch."""
+        result = self.submit(lambda proposal: proposal.receive(peer, batch))
         assert result in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), result
 
     def write_policy(self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any) -> Write:

@@ -31,10 +31,10 @@ def last_logged_report(data_dir: Path, node: str) -> int:
     chain = ChainVerifier(0)
     lanes: dict[int, list[int]] = {}
     for row in rows:
-        for run in event_pb2.Commit.FromString(chain.verify_next(*row)[1]).runs:
-            for event in map(event_pb2.Event.FromString, run.events):
+        for batch in event_pb2.Commit.FromString(chain.verify_next(*row)[1]).batches:
+            for event in map(event_pb2.Event.FromString, batch.events):
                 if event.report_sequence and event.subject == f"nodes/{node}":
-                    lanes.setdefault(run.stream.lane, []).append(event.report_sequence)
+                    lanes.setdefault(batch.stream.lane, []).append(event.report_sequence)
     assert all(lane == sorted(lane) for lane in lanes.values())
     numbers = sorted(number for lane in lanes.values() for number in lane)
     assert numbers == list(range(1, len(numbers) + 1))

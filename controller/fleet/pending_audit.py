@@ -1,5 +1,5 @@
 """Counts events that still need an audit entry: late writes from a superseded master-of-record, and quarantined event
-runs.
+batches.
 
 These events arrive through sync, so no RPC audits them. A count goes up when the event's commit is applied and down
 when its audit entry is applied. Because the counts are rebuilt from the log, a new leader knows which entries its
@@ -22,8 +22,8 @@ from souverix.v1 import audit_pb2
 #: Audit action for late writes from a superseded master-of-record.
 SUPERSEDED_WRITE = "superseded.write"
 
-#: Audit action for quarantined event runs.
-RUN_QUARANTINED = "run.quarantined"
+#: Audit action for quarantined event batches.
+BATCH_QUARANTINED = "batch.quarantined"
 
 #: Maximum number of separately counted groups. Further events share a catch-all group, so that a hostile peer cannot
 #: fill memory or the log by inventing streams. A healthy federation has no groups.
@@ -73,7 +73,7 @@ class PendingAudit:
                 event_name = format_event_name(stream, write.sequence)
                 self._count(group, f"{key.subject} {key.aspect} {event_name}")
         for stream, reason in applied.quarantined:
-            group = UnauditedGroup(RUN_QUARANTINED, stream.domain, stream.origin.controller, reason)
+            group = UnauditedGroup(BATCH_QUARANTINED, stream.domain, stream.origin.controller, reason)
             self._count(group, f"{stream.lane.name.lower()} lane")
 
     def records(self, limit: int) -> list[audit_pb2.AuditRecord]:
@@ -115,7 +115,7 @@ class PendingAudit:
 
     def _subtract(self, record: audit_pb2.AuditRecord) -> None:
         """Subtracts the events that an audit record covers from the pending counts."""
-        if record.action not in (SUPERSEDED_WRITE, RUN_QUARANTINED):
+        if record.action not in (SUPERSEDED_WRITE, BATCH_QUARANTINED):
             return
         details = record.details
         group = UnauditedGroup(record.action, details["domain"], details["controller"], record.reason)

@@ -98,8 +98,8 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
     offsets = _recovered_offsets(state, domain, origin)
     while offsets and (commits := await replica.read_commits(offsets[0], READ_BYTES)):
         for commit in commits:
-            for run in commit.runs:
-                finder.add(stream_from_message(run.stream), run)
+            for batch in commit.batches:
+                finder.add(stream_from_message(batch.stream), batch)
         offsets = range(commits[-1].offset + 1, offsets.stop)
         await asyncio.sleep(0)
     return [

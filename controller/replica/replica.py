@@ -318,7 +318,7 @@ class Replica:
         """Returns about `max_bytes` of commits starting at `first_offset`, or an empty list at the end of the log.
 
         Recent commits are served from memory. With `control_only`, commits without control lane events may be omitted.
-        Truncated event runs are always omitted.
+        Truncated event batches are always omitted.
         """
         commits = await self.read_stored_commits(first_offset, max_bytes, control_only=control_only)
         return [self.state.validity.truncations.filter_commit(commit) for commit in commits]

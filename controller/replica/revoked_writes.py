@@ -168,6 +168,6 @@ async def _read_user_writes(
 
 
 def _iter_events(commit: event_pb2.Commit, stream: StreamId) -> Iterator[event_pb2.Event]:
-    for run in commit.runs:
-        if stream_from_message(run.stream) == stream:
-            yield from map(event_pb2.Event.FromString, run.events)
+    for batch in commit.batches:
+        if stream_from_message(batch.stream) == stream:
+            yield from map(event_pb2.Event.FromString, batch.events)

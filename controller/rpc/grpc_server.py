@@ -13,7 +13,7 @@ from souverix.dial.limits import LISTENER_OPTIONS
 from souverix.settings.addresses import NOT_BOUND
 
 #: Maximum gRPC message size. Large enough for the largest event, a page of resources, or a sync frame with several
-#: event runs.
+#: event batches.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Maximum streams per connection. A relay or a simulator may carry many nodes on one connection.

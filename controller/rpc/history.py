@@ -162,10 +162,10 @@ class HistoryReader:
                 total_bytes += commit.ByteSize()
                 if total_bytes > MAX_PREFETCH_BYTES:
                     raise ReadLimitExceeded
-                for run in commit.runs:
-                    stream = stream_from_message(run.stream)
+                for batch in commit.batches:
+                    stream = stream_from_message(batch.stream)
                     if stream.domain in domains:
-                        for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+                        for sequence, encoded_event in enumerate(batch.events, batch.first_sequence):
                             self._prefetched_events[stream, sequence] = encoded_event
             offset = commits[-1].offset + 1
             await asyncio.sleep(0)
@@ -184,10 +184,10 @@ class HistoryReader:
 
     async def _read(self, offset: int, stream: StreamId, sequence: int) -> bytes:
         commit = await self._read_commit(offset)
-        for run in commit.runs if commit is not None else ():
-            index = sequence - run.first_sequence
-            if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
-                return b"" if is_pruned(run.events[index]) else run.events[index]
+        for batch in commit.batches if commit is not None else ():
+            index = sequence - batch.first_sequence
+            if 0 <= index < len(batch.events) and stream_from_message(batch.stream) == stream:
+                return b"" if is_pruned(batch.events[index]) else batch.events[index]
         return b""
 
     async def _read_commit(self, offset: int) -> event_pb2.Commit | None:

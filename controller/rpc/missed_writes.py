@@ -97,8 +97,8 @@ async def _read_written_subjects(replica: Replica, offset: int) -> set[str] | No
         try:
             for commit in await replica.read_commits(offset, LOG_PAGE_BYTES):
                 offset = commit.offset + 1
-                for run in commit.runs:
-                    subjects.update(event_pb2.Event.FromString(raw).subject for raw in run.events)
+                for batch in commit.batches:
+                    subjects.update(event_pb2.Event.FromString(raw).subject for raw in batch.events)
         except (LogError, DecodeError):  # The log can contain invalid events from peers.
             return None
         await asyncio.sleep(0)

@@ -57,7 +57,7 @@ STABLE_AFTER_S = 10.0
 #: Maximum delay between connection attempts in periodic or opportunistic mode.
 MAX_PROBE_INTERVAL_S = 15.0
 
-#: Maximum gRPC message size: one frame of merged event runs and its envelope, plus headroom.
+#: Maximum gRPC message size: one frame of merged event batches and its envelope, plus headroom.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Delay before retrying the switch to a renewed certificate.
@@ -318,7 +318,7 @@ class ParentDialer:
         """Sends proof of membership to a parent that does not recognize this controller. Returns a status message."""
         controller, parent = self._replica.config.controller, self._parent.controller
         grant = await search_log(self._replica, read_grant(self._replica.state, controller.domain, parent))
-        if not grant.runs:
+        if not grant.batches:
             return describe_missing_grant(parent)
         try:
             response = await sync_pb2_grpc.SyncServiceStub(channel).PresentGrant(

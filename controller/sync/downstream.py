@@ -39,7 +39,7 @@ class DownstreamBatcher:
         return self._section.frequency_s > 0
 
     def batch_events(self, child: str) -> int:
-        """Returns the maximum number of events per run for a child, or 0 to use the default."""
+        """Returns the maximum number of events per batch for a child, or 0 to use the default."""
         return self._sections.get(child, self._default).batch_size
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:

@@ -1,4 +1,4 @@
-"""Runs one sync session: sends its frames, submits received runs to the journal, and reads the log for the peer.
+"""Runs one sync session: sends its frames, submits received batches to the journal, and reads the log for the peer.
 
 `federation/sync/session.py` decides what to send and when.
 """
@@ -38,9 +38,9 @@ from federation.sync.pacing import has_only_reports, is_routine_upstream
 from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
+from federation.writes.batch_verification import BatchVerifier
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
-from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import spawn
 from souverix.transport.path import MAX_SILENCE_S
@@ -58,7 +58,7 @@ SPARSE_READ_BYTES = 16 * 1024
 REPAIR_RECONNECT_DELAY_MS = 1_000
 
 #: The frame types used to find and repair a stream fork.
-FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_run", "run_shown"})
+FORK_REPAIR_FRAMES = frozenset({"find_fork", "fork_found", "truncate", "show_batch", "batch_shown"})
 
 #: Maximum number of event frames from a child that are not committed yet. Flow control does not limit them, because
 #: pruned events cost no credit.
@@ -96,8 +96,8 @@ class SessionListener(Protocol):
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Called for each received frame that is not part of event replication."""
 
-    def on_runs_received(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
-        """Called before received event runs are committed."""
+    def on_batches_received(self, driver: SessionDriver, batches: Sequence[event_pb2.EventBatch]) -> None:
+        """Called before received event batches are committed."""
 
     async def audit_denial(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records that a peer's request of type `frame` was denied."""
@@ -141,9 +141,9 @@ class SessionDriver:
         self._journal = journal
         self._links = listener
         self._scheduler = listener.scheduler
-        self._verifier = RunVerifier(replica.state)
+        self._verifier = BatchVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._enqueue)
-        #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
+        #: Streams with a batch that was not accepted. This session cannot accept any later batches in them.
         self._quarantined_streams: set[StreamId] = set()
         #: The quarantined streams that can resume once their blocked events have been applied.
         self._blocked_streams: set[StreamId] = set()
@@ -419,33 +419,37 @@ class SessionDriver:
         self._pending_frame_count -= 1
 
     async def _ingest(self, effect: Ingest) -> None:
-        """Commits received runs and acknowledges them once they are durable.
+        """Commits received batches and acknowledges them once they are durable.
 
         A sequence gap closes the session, so that the next handshake exchanges positions again.
         """
         scope = self.session.scope
-        self._links.on_runs_received(
-            self, [received_run for received_run in effect.runs if scope.is_unambiguous(received_run.stream.domain)]
+        self._links.on_batches_received(
+            self,
+            [received_batch for received_batch in effect.batches if scope.is_unambiguous(received_batch.stream.domain)],
         )
-        verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
+        verified_batches = [self._verifier.verify_batch(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
-            return [receive_on_link(proposal, scope, checked_run.run, checked_run) for checked_run in verified_runs]
+            return [
+                receive_on_link(proposal, scope, checked_batch.batch, checked_batch)
+                for checked_batch in verified_batches
+            ]
 
         try:
-            with self._trace.ingest(effect.runs, effect.size) as span:
+            with self._trace.ingest(effect.batches, effect.size) as span:
                 commit_result = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to commit received events: {error}")
             return
-        streams = [stream_from_message(run.stream) for run in effect.runs]
-        for stream, run, result in zip(streams, effect.runs, commit_result.value, strict=True):
+        streams = [stream_from_message(batch.stream) for batch in effect.batches]
+        for stream, batch, result in zip(streams, effect.batches, commit_result.value, strict=True):
             if result not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE, ReceiveResult.GAP):
                 self._quarantined_streams.add(stream)
                 if result is ReceiveResult.NO_SPACE:
                     self._blocked_streams.add(stream)
                 elif result is ReceiveResult.KEY_AWAITED:
-                    self.session.await_key(run.signature.key_id)
+                    self.session.await_key(batch.signature.key_id)
                     self._schedule_wake()
             elif result is ReceiveResult.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
@@ -455,7 +459,7 @@ class SessionDriver:
     async def _commit(
         self, receive: Callable[[Proposal], list[ReceiveResult]], traceparent: str
     ) -> CommitResult[list[ReceiveResult]]:
-        """Submits runs to the journal, retrying while the log is unavailable. Other journal errors propagate.
+        """Submits batches to the journal, retrying while the log is unavailable. Other journal errors propagate.
 
         The session stays open during the outage, so that it can still carry local events and forwarded requests.
         """
@@ -482,7 +486,7 @@ class SessionDriver:
         try:
             await self._comparison.handle_frame(frame)
         except DataRestricted as error:
-            await self._links.audit_denial(self, "ShowRun", error)
+            await self._links.audit_denial(self, "ShowBatch", error)
             self._fail(str(error))
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)

@@ -43,7 +43,7 @@ class StreamComparison:
         #: Keeps the peer's requests from occupying all of the replica's log read slots.
         self._read_lock = asyncio.Lock()
         self._open_searches = 0
-        self._pending_response: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
+        self._pending_response: asyncio.Future[sync_pb2.ForkFound | sync_pb2.BatchShown] | None = None
 
     async def compare(self, effect: Compare) -> bool:
         """Finds and repairs the forks in `effect`. Returns whether the session can continue.
@@ -85,13 +85,13 @@ class StreamComparison:
         if frame.HasField("find_fork"):
             fork = await self._run_search(fork_search.answer_find_fork(state, frame.find_fork))
             self._send(sync_pb2.Frame(fork_found=fork))
-        elif frame.HasField("show_run"):
-            stream = stream_from_message(frame.show_run.after.stream)
+        elif frame.HasField("show_batch"):
+            stream = stream_from_message(frame.show_batch.after.stream)
             self._check_data_policy(stream)
             if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(stream):
                 raise PeerError(f"stream {stream} is not shared with this child")
-            run_reply = await self._run_search(fork_search.answer_show_run(state, frame.show_run))
-            self._send(sync_pb2.Frame(run_shown=run_reply))
+            batch_reply = await self._run_search(fork_search.answer_show_batch(state, frame.show_batch))
+            self._send(sync_pb2.Frame(batch_shown=batch_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
                 raise PeerError("a child cannot request truncation of its parent's streams")
@@ -104,7 +104,7 @@ class StreamComparison:
             raise PeerError("received a fork search response without a matching request")
         else:
             is_fork_found = frame.HasField("fork_found")
-            self._pending_response.set_result(frame.fork_found if is_fork_found else frame.run_shown)
+            self._pending_response.set_result(frame.fork_found if is_fork_found else frame.batch_shown)
 
     def _check_data_policy(self, stream: StreamId) -> None:
         if stream.lane is not Lane.TELEMETRY:
@@ -129,15 +129,15 @@ class StreamComparison:
                     async with self._read_lock:
                         [reply] = await self._replica.read_commits(request, 1)
                     continue
-                if isinstance(request, event_pb2.Run):
-                    adopt_peer_run = partial(adopt, run=request, peer=self._session.peer)
-                    reply = (await self._journal.submit(adopt_peer_run)).value
+                if isinstance(request, event_pb2.EventBatch):
+                    adopt_peer_batch = partial(adopt, batch=request, peer=self._session.peer)
+                    reply = (await self._journal.submit(adopt_peer_batch)).value
                     continue
                 self._pending_response = asyncio.get_running_loop().create_future()
                 if isinstance(request, sync_pb2.FindFork):
                     self._send(sync_pb2.Frame(find_fork=request))
                 else:
-                    self._send(sync_pb2.Frame(show_run=request))
+                    self._send(sync_pb2.Frame(show_batch=request))
                 reply = await self._pending_response
         except StopIteration as done:
             return done.value

@@ -287,9 +287,9 @@ class Links:
         caller = Caller(f"controller:{session.peer}", driver.address, issued_by=session.peer_domain)
         await self._local.audit_denial(f"souverix.internal.v1.SyncService/{frame}", caller, error)
 
-    def on_runs_received(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
+    def on_batches_received(self, driver: SessionDriver, batches: Sequence[event_pb2.EventBatch]) -> None:
         """Requests the blobs that incoming events reference."""
-        self._blob_exchange.on_runs_received(driver, runs)
+        self._blob_exchange.on_batches_received(driver, batches)
 
     # Views.
 

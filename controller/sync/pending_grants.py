@@ -97,7 +97,7 @@ class PendingGrants:
 
     def record_rejection(self, signed_grant: SignedGrant, error: GrantRejected) -> None:
         """Reports a bundle's rejected grant at this controller, because no reply crosses the air gap."""
-        if is_valid_id(domain := signed_grant.runs[0].stream.domain):
+        if is_valid_id(domain := signed_grant.batches[0].stream.domain):
             self.rejected[domain] = RejectedGrant(domain, str(error))
             if len(self.rejected) > MAX_REJECTED_GRANTS:
                 del self.rejected[next(iter(self.rejected))]
@@ -119,9 +119,9 @@ class PendingGrants:
 
     def _store(self, grant: Grant) -> None:
         self._directory.mkdir(exist_ok=True)
-        data = SignedGrant(runs=grant.runs).SerializeToString()
+        data = SignedGrant(batches=grant.batches).SerializeToString()
         write_durably(self._directory / grant.controller, data, private=True)
 
 
 def _count_events(grant: Grant) -> int:
-    return sum(len(run.events) for run in grant.runs)
+    return sum(len(batch.events) for batch in grant.batches)

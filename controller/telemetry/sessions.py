@@ -43,9 +43,9 @@ class SessionTrace:
         self._span.end()
         self._span, self._phase = NO_SPAN, SyncPhase.CLOSED
 
-    def ingest(self, runs: Sequence[event_pb2.Run], size_bytes: int) -> Span:
+    def ingest(self, batches: Sequence[event_pb2.EventBatch], size_bytes: int) -> Span:
         """Returns a span that covers committing a received batch to the local log."""
         if not self._root_context or not self._ingest_spans.take(time.monotonic()):
             return NO_SPAN
-        attributes = {"souverix.sync.runs": len(runs), "souverix.sync.size": size_bytes}
+        attributes = {"souverix.sync.batches": len(batches), "souverix.sync.size": size_bytes}
         return self._telemetry.span("sync.ingest", parent=self._root_context, attributes=attributes)

@@ -8,13 +8,13 @@ A batch signature is a signed checkpoint of a stream's hash chain.
 
 Because h_0 identifies the stream, neither events nor signatures can be replayed in another stream.
 
-A pruned event leaves its digest, so the rest of its run stays verifiable. A run without any remaining event is
+A pruned event leaves its digest, so the rest of its batch stays verifiable. A batch without any remaining event is
 *collapsed*: it keeps only its length and signature, so the hashes inside it are unknown.
 
 To detect forks there, a chain hash in a prunable lane is followed by the *writer epoch*. Each leader picks a random
 nonce, and starts a new epoch with its first write to a stream. A leader never reuses a sequence number, so two logs
 with the same epoch at one sequence number have the same events up to it. Raft's terms and Kafka's leader epochs
-(KIP-101) work the same way, but are counters, which a rollback would repeat. A run never spans two epochs.
+(KIP-101) work the same way, but are counters, which a rollback would repeat. A batch never spans two epochs.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ DIGEST_BYTES = 32
 EPOCH_NONCE_BYTES = 4
 EPOCH_BYTES = 8
 
-#: Placeholder for each event of a collapsed run (see `federation.storage.retention`).
+#: Placeholder for each event of a collapsed batch (see `federation.storage.retention`).
 PRUNED_EVENT = b""
 
 _UNKNOWN_DIGEST = bytes(DIGEST_BYTES)
@@ -48,8 +48,8 @@ _PLACEHOLDER_BYTES = len(_PLACEHOLDER_TAG) + DIGEST_BYTES
 #: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
 PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY, Lane.LOCAL})
 
-#: Maximum size of a locally written run. It is half of what a peer accepts, which leaves space for one more event.
-MAX_OWN_RUN_BYTES = 256 * 1024
+#: Maximum size of a locally written batch. It is half of what a peer accepts, which leaves space for one more event.
+MAX_OWN_BATCH_BYTES = 256 * 1024
 
 
 class Signer(Protocol):
@@ -91,13 +91,13 @@ def build_placeholder(event: bytes) -> bytes:
 
 
 def is_pruned(event: bytes) -> bool:
-    """Returns whether an entry of a run is a placeholder, with or without a digest."""
+    """Returns whether an entry of a batch is a placeholder, with or without a digest."""
     return not event or (len(event) == _PLACEHOLDER_BYTES and event.startswith(_PLACEHOLDER_TAG))
 
 
-def is_collapsed(run: event_pb2.Run) -> bool:
-    """Returns whether pruning has removed all events of the run, and their digests."""
-    return not any(run.events) and bool(get_epoch(run.signature.chain_hash))
+def is_collapsed(batch: event_pb2.EventBatch) -> bool:
+    """Returns whether pruning has removed all events of the batch, and their digests."""
+    return not any(batch.events) and bool(get_epoch(batch.signature.chain_hash))
 
 
 def get_epoch(chain_hash: bytes) -> bytes:
@@ -112,8 +112,8 @@ def _enter_epoch(chain_hash: bytes, nonce: bytes) -> bytes:
     return chain_hash[:DIGEST_BYTES] + (nonce + hashlib.sha256(chain_hash).digest())[:EPOCH_BYTES]
 
 
-def _enter_epoch_of(chain_hash: bytes, run_signature: event_pb2.BatchSignature) -> bytes:
-    return _enter_epoch(chain_hash, get_epoch(run_signature.chain_hash)[:EPOCH_NONCE_BYTES])
+def _enter_epoch_of(chain_hash: bytes, batch_signature: event_pb2.BatchSignature) -> bytes:
+    return _enter_epoch(chain_hash, get_epoch(batch_signature.chain_hash)[:EPOCH_NONCE_BYTES])
 
 
 def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
@@ -130,11 +130,13 @@ def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
     return digest + epoch
 
 
-def hash_run_prefix(previous_hash: bytes, events: Sequence[bytes], run_signature: event_pb2.BatchSignature) -> bytes:
-    """Returns the chain hash after the first `events` of a run. Inside a collapsed run, only its epoch is known."""
-    if not any(events) and (epoch := get_epoch(run_signature.chain_hash)):
+def hash_batch_prefix(
+    previous_hash: bytes, events: Sequence[bytes], batch_signature: event_pb2.BatchSignature
+) -> bytes:
+    """Returns the chain hash after the first `events` of a batch. Inside a collapsed batch, only its epoch is known."""
+    if not any(events) and (epoch := get_epoch(batch_signature.chain_hash)):
         return _UNKNOWN_DIGEST + epoch
-    return extend_chain(_enter_epoch_of(previous_hash, run_signature), events)
+    return extend_chain(_enter_epoch_of(previous_hash, batch_signature), events)
 
 
 def is_same_history(chain_hash: bytes, other_hash: bytes) -> bool:
@@ -144,20 +146,22 @@ def is_same_history(chain_hash: bytes, other_hash: bytes) -> bool:
     return chain_hash == other_hash
 
 
-def matches_signature(chain_hash: bytes, run: event_pb2.Run) -> bool:
-    """Returns whether the run's events, hashed onto `chain_hash`, produce the run's signed chain hash.
+def matches_signature(chain_hash: bytes, batch: event_pb2.EventBatch) -> bool:
+    """Returns whether the batch's events, hashed onto `chain_hash`, produce the batch's signed chain hash.
 
-    A collapsed run must continue the epoch of `chain_hash`, or have an epoch that started at `chain_hash`.
+    A collapsed batch must continue the epoch of `chain_hash`, or have an epoch that started at `chain_hash`.
     """
-    if int(run.stream.lane) in PRUNABLE_LANES:
-        chain_hash = _enter_epoch_of(chain_hash, run.signature)
-    if is_collapsed(run):
-        return get_epoch(chain_hash) == get_epoch(run.signature.chain_hash)
-    return extend_chain(chain_hash, run.events[:]) == run.signature.chain_hash
+    if int(batch.stream.lane) in PRUNABLE_LANES:
+        chain_hash = _enter_epoch_of(chain_hash, batch.signature)
+    if is_collapsed(batch):
+        return get_epoch(chain_hash) == get_epoch(batch.signature.chain_hash)
+    return extend_chain(chain_hash, batch.events[:]) == batch.signature.chain_hash
 
 
 def can_join(earlier: event_pb2.BatchSignature, later: event_pb2.BatchSignature) -> bool:
-    """Returns whether two consecutive runs have the same key and epoch, so that the later signature can cover both."""
+    """Returns whether two consecutive batches have the same key and epoch, so that the later signature can cover
+    both.
+    """
     return earlier.key_id == later.key_id and get_epoch(earlier.chain_hash) == get_epoch(later.chain_hash)
 
 
@@ -183,38 +187,38 @@ def sign_chain(signer: Signer, stream: StreamId, sequence: int, chain_hash: byte
     )
 
 
-def build_signed_runs(
+def build_signed_batches(
     signer: Signer, stream: StreamId, chain_hash: bytes, writes: Sequence[Write], epoch_nonce: bytes
-) -> Iterator[tuple[event_pb2.Run, list[Write]]]:
-    """Splits consecutive writes into signed runs, and yields each run together with its writes.
+) -> Iterator[tuple[event_pb2.EventBatch, list[Write]]]:
+    """Splits consecutive writes into signed batches, and yields each batch together with its writes.
 
-    `chain_hash` is the stream's hash before the first write. A run exceeds `MAX_OWN_RUN_BYTES` only if it consists of a
-    single larger event.
+    `chain_hash` is the stream's hash before the first write. A batch exceeds `MAX_OWN_BATCH_BYTES` only if it consists
+    of a single larger event.
     """
     if stream.lane in PRUNABLE_LANES:
         chain_hash = _enter_epoch(chain_hash, epoch_nonce)
-    for batch in _split_by_size(writes):
-        events = [write.raw for write in batch]
+    for chunk in _split_by_size(writes):
+        events = [write.raw for write in chunk]
         chain_hash = extend_chain(chain_hash, events)
-        run = event_pb2.Run(
+        batch = event_pb2.EventBatch(
             stream=stream_to_message(stream),
-            first_sequence=batch[0].sequence,
+            first_sequence=chunk[0].sequence,
             events=events,
-            signature=sign_chain(signer, stream, batch[-1].sequence, chain_hash),
+            signature=sign_chain(signer, stream, chunk[-1].sequence, chain_hash),
         )
-        yield run, batch
+        yield batch, chunk
 
 
 def _split_by_size(writes: Sequence[Write]) -> Iterator[list[Write]]:
-    batch: list[Write] = []
+    chunk: list[Write] = []
     size_bytes = 0
     for write in writes:
-        if batch and size_bytes + len(write.raw) > MAX_OWN_RUN_BYTES:
-            yield batch
-            batch, size_bytes = [], 0
-        batch.append(write)
+        if chunk and size_bytes + len(write.raw) > MAX_OWN_BATCH_BYTES:
+            yield chunk
+            chunk, size_bytes = [], 0
+        chunk.append(write)
         size_bytes += len(write.raw)
-    yield batch
+    yield chunk
 
 
 def compute_key_id(public_key: bytes) -> str:

@@ -26,7 +26,7 @@ Term = tuple[int, ...]
 
 _Body = TypeVar("_Body")
 
-#: Number of cached stream IDs. Every run and acknowledgement carries a stream ID.
+#: Number of cached stream IDs. Every batch and acknowledgement carries a stream ID.
 STREAM_ID_CACHE_SIZE: Final = 16_384
 
 #: Number of cached validation results. This covers a few thousand nodes in about 4 MiB.
@@ -136,8 +136,8 @@ def _remember_valid(event_hash: int) -> None:
 
 
 _parse = event_pb2.Event.FromString
-_parse_run = event_pb2.RunEvents.FromString
-_parse_rare_fields = event_pb2.RunRareFields.FromString
+_parse_batch = event_pb2.BatchEvents.FromString
+_parse_rare_fields = event_pb2.BatchRareFields.FromString
 _new: Final[Callable[[type, tuple[Any, ...]], Any]] = tuple.__new__
 
 #: The aspects of each lane, by name.
@@ -145,8 +145,8 @@ _ASPECTS_BY_LANE: Final[dict[Lane, dict[str | None, Aspect]]] = {
     lane: {name: aspect for name, aspect in ASPECTS.items() if aspect.lane is lane} for lane in Lane
 }
 
-#: Minimum run length for batch decoding. Shorter runs are faster to decode one event at a time.
-MIN_BATCH_DECODE_EVENTS: Final = 4
+#: Minimum batch length for bulk decoding. Shorter batches are faster to decode one event at a time.
+MIN_BULK_DECODE_EVENTS: Final = 4
 
 #: Fast `Write` constructor that takes a tuple of all fields in order.
 as_write: Final[Callable[[tuple[Any, ...]], Write]] = functools.partial(tuple.__new__, Write)
@@ -171,18 +171,20 @@ class EventDecoder:
         aspect = get_event_aspect(stream, event)
         return None if aspect is None else self._build_write(stream.origin, sequence, event, aspect, raw)
 
-    def decode_run(self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]) -> list[Write | None]:
-        """Like `decode`, but decodes a whole run in one pass, which is three times faster per event."""
-        first_sequence = run.first_sequence
-        if len(events) < MIN_BATCH_DECODE_EVENTS:
+    def decode_batch(
+        self, stream: StreamId, batch: event_pb2.EventBatch, events: Sequence[bytes]
+    ) -> list[Write | None]:
+        """Like `decode`, but decodes a whole batch in one pass, which is three times faster per event."""
+        first_sequence = batch.first_sequence
+        if len(events) < MIN_BULK_DECODE_EVENTS:
             return [
                 self.decode(stream, sequence, encoded_event)
                 for sequence, encoded_event in enumerate(events, first_sequence)
             ]
-        data = run.SerializeToString()
+        data = batch.SerializeToString()
         try:
-            parsed_events = _parse_run(data).events[:]
-            # Reading a field costs as much as building the write, so skip the fields that no event in the run sets.
+            parsed_events = _parse_batch(data).events[:]
+            # Reading a field costs as much as building the write, so skip the fields that no event in the batch sets.
             rare_fields = _parse_rare_fields(data).events
         except DecodeError:
             # An event is invalid or at the maximum nesting depth. Fall back to decoding one event at a time.

@@ -1,9 +1,9 @@
-"""Decides whether a received run of events can be applied.
+"""Decides whether a received batch of events can be applied.
 
-A run is applied once this controller has applied its prerequisites: the signing key, the writer's grant, and the
-authority terms of any authority records and key grants in it. Until then the run is PENDING. If no record that is still
-replicating could make the run valid, it is QUARANTINED. In both cases the run is stored unapplied and rechecked
-whenever control records change.
+A batch is applied once this controller has applied its prerequisites: the signing key, the writer's grant, and the
+authority terms of any authority records and key grants in it. Until then the batch is PENDING. If no record that is
+still replicating could make the batch valid, it is QUARANTINED. In both cases the batch is stored unapplied and
+rechecked whenever control records change.
 
 The checks use stream positions and never arrival times, so the result does not depend on the order of delivery.
 """
@@ -14,13 +14,13 @@ from collections.abc import Iterable
 
 from federation.events.aspects import (
     AUTHORITY,
+    BATCH_DECISION,
     CERTIFICATE_AUTHORITY,
     DECLARED,
     GENESIS,
     KEY_GRANT,
     KEY_RETIREMENT,
     ROOT_KEY_ROTATION,
-    RUN_DECISION,
     STREAM_REVOKED,
     TIMESTAMP_CAP,
 )
@@ -61,7 +61,7 @@ COUNTER_TOO_HIGH = "COUNTER_TOO_HIGH"
 #: Maximum increase of a term by one record. A transfer adds 1, but a restore can lose transfers.
 MAX_TERM_STEP = 1 << 20
 
-#: Reasons that leave a run pending. Any other reason quarantines it.
+#: Reasons that leave a batch pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
     {KEY_UNKNOWN, ROOT_UNKNOWN, "DOMAIN_UNKNOWN", "TERM_UNKNOWN", KEY_NOT_VALID, "DECISION_AHEAD", CONTEXT_UNKNOWN}
 )
@@ -82,10 +82,10 @@ def adopt_genesis(write: Write | None, stream: StreamId, keys: KeyRing, table: A
     return True
 
 
-def is_genesis_run(
+def is_genesis_batch(
     stream: StreamId, signature: event_pb2.BatchSignature, first_write: Write | None, keys: KeyRing
 ) -> bool:
-    """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
+    """Returns whether a batch starts with a valid genesis, and is signed with the key that this genesis grants."""
     genesis = read_valid_genesis(first_write, stream, keys)
     message = signature_message(stream, signature.sequence, signature.chain_hash)
     return (
@@ -126,7 +126,7 @@ def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, t
     )
 
 
-def check_run(
+def check_batch(
     stream: StreamId,
     signature: event_pb2.BatchSignature,
     first_write: Write | None,
@@ -135,9 +135,9 @@ def check_run(
     *,
     verified: bool,
 ) -> str:
-    """Checks that an event run is signed with a key that is authorized for its stream.
+    """Checks that an event batch is signed with a key that is authorized for its stream.
 
-    Returns a rejection reason, or an empty string if the run is valid. `first_write` is the run's first unapplied
+    Returns a rejection reason, or an empty string if the batch is valid. `first_write` is the batch's first unapplied
     event. Set `verified` if the signature has already been checked.
     """
     controller = stream.origin.controller
@@ -178,10 +178,10 @@ def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
 def check_event(
     stream: StreamId, write: Write, signature: event_pb2.BatchSignature, keys: KeyRing, table: AuthorityTable
 ) -> str:
-    """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
+    """Checks one event in a valid batch. Returns a rejection reason, or an empty string if the event can be applied.
 
     The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `signature`
-    is the signature of the enclosing run.
+    is the signature of the enclosing batch.
     """
     if _is_root_replacement(stream, write, keys, table):
         is_new_key = any(
@@ -235,7 +235,7 @@ def check_granting_write(stream: StreamId, write: Write, keys: KeyRing, table: A
     elif write.aspect in BATCH_DECISION_ASPECTS:
         if not _is_upstream(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
-        if write.aspect == RUN_DECISION and not _is_valid_decision(body):
+        if write.aspect == BATCH_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
         if write.aspect == STREAM_REVOKED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
             return "DECISION_INVALID"

@@ -1,4 +1,4 @@
-"""Records that limit which events are valid: stream revocations, and operator decisions on unapplied runs.
+"""Records that limit which events are valid: stream revocations, and operator decisions on unapplied batches.
 
 An upstream controller can revoke a downstream controller's streams (`StreamRevocation`), and can accept or discard
 events that are stored but unapplied. `federation.rules.acceptance` checks who may write these records.

@@ -1,10 +1,10 @@
 """A per-stream index that maps events to log offsets, times and backlog counts.
 
-Each run has one entry: its last sequence number, its commit's offset and time, its last event's timestamp, and
+Each batch has one entry: its last sequence number, its commit's offset and time, its last event's timestamp, and
 cumulative event counts by backlog kind.
 
 Entries are never removed, so they are grouped into pages, as in a B-tree with two levels. The last page, the *tail*,
-always contains the newest run. Earlier pages are *closed*: they are immutable and compressed, and are evicted from
+always contains the newest batch. Earlier pages are *closed*: they are immutable and compressed, and are evicted from
 memory once a checkpoint contains them. Only their *bounds* remain, which direct each search to a single page.
 """
 
@@ -20,7 +20,7 @@ from federation.events.codec import BACKLOG_KINDS
 from federation.rules.packed_columns import Columns, pack_columns, unpack_columns
 
 #: A decoded page takes 16 KiB, and its bounds take 40 bytes. This number is part of the checkpoint format.
-RUNS_PER_PAGE = 256
+BATCHES_PER_PAGE = 256
 
 # The columns of a page. The counts follow in the order of `BACKLOG_KINDS`. Only the commit time can decrease.
 _SEQUENCE, _OFFSET, _TIMESTAMP, _TIME_MS, _FIRST_COUNT = range(5)
@@ -33,9 +33,9 @@ _unpack_unstored_page = lru_cache(maxsize=64)(unpack_columns)
 
 
 class StreamIndex:
-    """The index of one stream's runs, in sequence order.
+    """The index of one stream's batches, in sequence order.
 
-    A query about an old run may load a page from the store, and then raises the store's error if the page is damaged.
+    A query about an old batch may load a page from the store, and then raises the store's error if the page is damaged.
     """
 
     __slots__ = ("_bounds", "_load_page", "_tail", "_unstored_pages")
@@ -50,10 +50,10 @@ class StreamIndex:
         self._unstored_pages: dict[int, bytes] = {}
 
     def add(self, last_sequence: int, offset: int, time_ms: int, kinds: Mapping[str, int], hlc_timestamp: int) -> None:
-        """Appends a run from the commit at `offset`. `hlc_timestamp` is the highest HLC timestamp in the run."""
+        """Appends a batch from the commit at `offset`. `hlc_timestamp` is the highest HLC timestamp in the batch."""
         previous = self._tail
         length = len(previous[_SEQUENCE])
-        if length == RUNS_PER_PAGE:
+        if length == BATCHES_PER_PAGE:
             self._close_tail()
         tail = self._tail
         tail[_SEQUENCE].append(last_sequence)
@@ -66,36 +66,38 @@ class StreamIndex:
             tail[column].append((previous[column][-1] if length else 0) + kinds.get(kind, 0))
 
     def __len__(self) -> int:
-        return self.closed_page_count * RUNS_PER_PAGE + len(self._tail[_SEQUENCE])
+        return self.closed_page_count * BATCHES_PER_PAGE + len(self._tail[_SEQUENCE])
 
     # Queries.
 
-    def last_sequence(self, run: int) -> int:
-        """Returns the last sequence number of the run at the zero-based index `run`."""
-        return self._read(_SEQUENCE, run)
+    def last_sequence(self, batch: int) -> int:
+        """Returns the last sequence number of the batch at the zero-based index `batch`."""
+        return self._read(_SEQUENCE, batch)
 
-    def find_run(self, sequence: int) -> int:
-        """Returns the index of the run that contains an event, or the number of runs if no run contains it."""
+    def find_batch(self, sequence: int) -> int:
+        """Returns the index of the batch that contains an event, or the number of batches if no batch contains it."""
         return self._count_below(_SEQUENCE, sequence)
 
-    def first_run_after(self, hlc_timestamp: int) -> int:
-        """Returns the index of the first run written after `hlc_timestamp`, or the number of runs if there is none."""
+    def first_batch_after(self, hlc_timestamp: int) -> int:
+        """Returns the index of the first batch written after `hlc_timestamp`, or the number of batches if there is
+        none.
+        """
         return self._count_below(_TIMESTAMP, hlc_timestamp + 1)
 
-    def run_timestamp(self, run: int) -> int:
-        """Returns the highest timestamp up to the end of the run at index `run`, or 0 for a negative index.
+    def batch_timestamp(self, batch: int) -> int:
+        """Returns the highest timestamp up to the end of the batch at index `batch`, or 0 for a negative index.
 
-        The result never decreases from one run to the next, even if a clock stepped back.
+        The result never decreases from one batch to the next, even if a clock stepped back.
         """
-        return self._read(_TIMESTAMP, run) if run >= 0 else 0
+        return self._read(_TIMESTAMP, batch) if batch >= 0 else 0
 
-    def clamp_timestamp(self, run_index: int, hlc_timestamp: int) -> int:
-        """Clamps an event's timestamp to the time range of the run that contains it."""
-        return min(max(hlc_timestamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index))
+    def clamp_timestamp(self, batch_index: int, hlc_timestamp: int) -> int:
+        """Clamps an event's timestamp to the time range of the batch that contains it."""
+        return min(max(hlc_timestamp, self.batch_timestamp(batch_index - 1)), self.batch_timestamp(batch_index))
 
-    def floor_run_end(self, sequence: int) -> int:
-        """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
-        return self._sequence_before(self.find_run(sequence + 1))
+    def floor_batch_end(self, sequence: int) -> int:
+        """Rounds `sequence` down to the end of a batch. Returns 0 if no batch ends at or before it."""
+        return self._sequence_before(self.find_batch(sequence + 1))
 
     def find_offset(self, sequence: int) -> int | None:
         """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
@@ -110,8 +112,8 @@ class StreamIndex:
 
     def last_sequence_in_commit(self, offset: int) -> int | None:
         """Returns the stream's last sequence number in the commit at `offset`, or None if it has no events there."""
-        run = self._count_below(_OFFSET, offset + 1) - 1
-        return self.last_sequence(run) if run >= 0 and self._read(_OFFSET, run) == offset else None
+        batch = self._count_below(_OFFSET, offset + 1) - 1
+        return self.last_sequence(batch) if batch >= 0 and self._read(_OFFSET, batch) == offset else None
 
     def last_before(self, time_ms: int) -> int:
         """Returns the sequence number of the last event committed locally before `time_ms`, or 0.
@@ -122,7 +124,7 @@ class StreamIndex:
         times_ms, row = self.read_page(page)[_TIME_MS], 0
         while row < len(times_ms) and times_ms[row] < time_ms:
             row += 1
-        return self._sequence_before(page * RUNS_PER_PAGE + row)
+        return self._sequence_before(page * BATCHES_PER_PAGE + row)
 
     def first_after(self, time_ms: int) -> int:
         """Returns the first sequence number in the trailing range of events committed locally after `time_ms`.
@@ -143,17 +145,17 @@ class StreamIndex:
         return self._read_for_event(_TIME_MS, sequence)
 
     def counts_after(self, sequence: int) -> dict[str, int]:
-        """Returns the number of events after `sequence`, by kind. `sequence` must be the end of a run."""
-        run = self.find_run(sequence + 1)
-        if run == len(self):
+        """Returns the number of events after `sequence`, by kind. `sequence` must be the end of a batch."""
+        batch = self.find_batch(sequence + 1)
+        if batch == len(self):
             return dict.fromkeys(BACKLOG_KINDS, 0)
         return {
-            kind: self._tail[column][-1] - (self._read(column, run - 1) if run else 0)
+            kind: self._tail[column][-1] - (self._read(column, batch - 1) if batch else 0)
             for column, kind in enumerate(BACKLOG_KINDS, _FIRST_COUNT)
         }
 
-    def _read(self, column: int, run: int) -> int:
-        page, row = divmod(range(len(self))[run], RUNS_PER_PAGE)
+    def _read(self, column: int, batch: int) -> int:
+        page, row = divmod(range(len(self))[batch], BATCHES_PER_PAGE)
         return self.read_page(page)[column][row]
 
     def _read_for_event(self, column: int, sequence: int) -> int | None:
@@ -163,10 +165,10 @@ class StreamIndex:
 
     def _count_below(self, sorted_column: int, value: int) -> int:
         page = bisect_left(self._bounds[sorted_column], value)
-        return page * RUNS_PER_PAGE + bisect_left(self.read_page(page)[sorted_column], value)
+        return page * BATCHES_PER_PAGE + bisect_left(self.read_page(page)[sorted_column], value)
 
-    def _sequence_before(self, run: int) -> int:
-        return self.last_sequence(run - 1) if run else 0
+    def _sequence_before(self, batch: int) -> int:
+        return self.last_sequence(batch - 1) if batch else 0
 
     # Pages and checkpoints.
 

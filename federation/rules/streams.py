@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
-from federation.events.chain import hash_run_prefix, is_same_history
+from federation.events.chain import hash_batch_prefix, is_same_history
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.rules.stream_index import StreamIndex
@@ -19,13 +19,13 @@ from souverix.internal.v1 import event_pb2
 OWN_STREAM_CACHE_SIZE = 4_096
 
 
-class ReceivedRun(NamedTuple):
-    """A received run that has not been applied yet. `verified` is true if its signature was checked on receipt."""
+class ReceivedBatch(NamedTuple):
+    """A received batch that has not been applied yet. `verified` is true if its signature was checked on receipt."""
 
     signature: event_pb2.BatchSignature
     writes: Sequence[Write | None]
     verified: bool
-    #: The chain hash before the first event, and the serialized events. Set only if the run may need rechecking.
+    #: The chain hash before the first event, and the serialized events. Set only if the batch may need rechecking.
     previous_hash: bytes = b""
     events: Sequence[bytes] = ()
 
@@ -43,19 +43,19 @@ class ReceivedRun(NamedTuple):
             counts_by_kind[kind] = counts_by_kind.get(kind, 0) + aspects.count(aspect)
         return counts_by_kind
 
-    def with_events(self, events: Sequence[bytes], previous_hash: bytes) -> ReceivedRun:
+    def with_events(self, events: Sequence[bytes], previous_hash: bytes) -> ReceivedBatch:
         """Returns a copy that carries the serialized events and preceding chain hash, so that it can be rechecked."""
         return self._replace(events=tuple(events), previous_hash=previous_hash)
 
 
 @dataclass(slots=True)
 class StreamState:
-    """The received and applied positions of one stream, and the runs that are waiting to be applied."""
+    """The received and applied positions of one stream, and the batches that are waiting to be applied."""
 
     received: int
     chain_hash: bytes
     applied: int = 0
-    waiting: deque[ReceivedRun] = field(default_factory=deque)
+    waiting: deque[ReceivedBatch] = field(default_factory=deque)
     waiting_reason: str = ""
     quarantine_reason: str = ""
     index: StreamIndex = field(default_factory=StreamIndex)
@@ -64,17 +64,17 @@ class StreamState:
     keys: list[tuple[int, str]] = field(default_factory=list)
     #: Ranges of events that an operator discarded, as (first, last) in order.
     skipped: list[tuple[int, int]] = field(default_factory=list)
-    #: The highest HLC timestamp that was applied from a partially applied run, or 0. The index has only one timestamp
-    #: per run.
-    partial_run_timestamp: int = 0
-    #: True if a collapsed run follows other events. The writer can give such a run any hash, so `chain_hash` then
+    #: The highest HLC timestamp that was applied from a partially applied batch, or 0. The index has only one timestamp
+    #: per batch.
+    partial_batch_timestamp: int = 0
+    #: True if a collapsed batch follows other events. The writer can give such a batch any hash, so `chain_hash` then
     #: proves nothing about the earlier events to a controller that distrusts the writer.
     has_chain_gap: bool = False
 
     @property
     def waiting_bytes(self) -> int:
         """The total size of the events that are waiting to be applied."""
-        return sum(sum(map(len, run.events)) for run in self.waiting)
+        return sum(sum(map(len, batch.events)) for batch in self.waiting)
 
     def record_signing_key(self, key_id: str) -> None:
         """Records the signing key of the events that are about to be applied."""
@@ -90,7 +90,7 @@ class StreamState:
 
     def find_key_ends(self) -> dict[str, int]:
         """Returns the last applied or waiting event that each key has signed, by key ID."""
-        waiting_ends = {run.signature.key_id: run.signature.sequence for run in self.waiting}
+        waiting_ends = {batch.signature.key_id: batch.signature.sequence for batch in self.waiting}
         return dict(self.iter_applied_key_ends()) | waiting_ends
 
     def skip_to(self, last_sequence: int) -> None:
@@ -105,17 +105,17 @@ class StreamState:
     def get_chain_hash(self, sequence: int, expected_hash: bytes) -> bytes | None:
         """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
-        Only the last received event and the unapplied events are in memory. Inside a collapsed run, `expected_hash` is
-        returned if it has the same writer epoch.
+        Only the last received event and the unapplied events are in memory. Inside a collapsed batch, `expected_hash`
+        is returned if it has the same writer epoch.
         """
         if sequence == self.received:
             return self.chain_hash
-        for run in self.waiting:
-            if run.signature.sequence == sequence:
-                return run.signature.chain_hash
-            if run.first_sequence <= sequence < run.signature.sequence and run.previous_hash:
-                events = run.events[: sequence - run.first_sequence + 1]
-                chain_hash = hash_run_prefix(run.previous_hash, events, run.signature)
+        for batch in self.waiting:
+            if batch.signature.sequence == sequence:
+                return batch.signature.chain_hash
+            if batch.first_sequence <= sequence < batch.signature.sequence and batch.previous_hash:
+                events = batch.events[: sequence - batch.first_sequence + 1]
+                chain_hash = hash_batch_prefix(batch.previous_hash, events, batch.signature)
                 return expected_hash if is_same_history(chain_hash, expected_hash) else chain_hash
         return None
 
@@ -130,16 +130,17 @@ def get_own_stream(domain: str, origin: Origin, aspect: Aspect) -> StreamId:
     return StreamId(domain, origin, aspect.lane)
 
 
-def decode_run(decoder: EventDecoder, stream: StreamId, run: event_pb2.Run) -> ReceivedRun:
-    """Decodes a run from the log. An invalid event becomes None."""
-    events = run.events[:]
+def decode_batch(decoder: EventDecoder, stream: StreamId, batch: event_pb2.EventBatch) -> ReceivedBatch:
+    """Decodes a batch from the log. An invalid event becomes None."""
+    events = batch.events[:]
     try:
-        return ReceivedRun(run.signature, decoder.decode_run(stream, run, events), verified=False)
+        return ReceivedBatch(batch.signature, decoder.decode_batch(stream, batch, events), verified=False)
     except InvalidWrite:
         writes = [
-            _decode_event(decoder, stream, sequence, event) for sequence, event in enumerate(events, run.first_sequence)
+            _decode_event(decoder, stream, sequence, event)
+            for sequence, event in enumerate(events, batch.first_sequence)
         ]
-        return ReceivedRun(run.signature, writes, verified=False)
+        return ReceivedBatch(batch.signature, writes, verified=False)
 
 
 def _decode_event(decoder: EventDecoder, stream: StreamId, sequence: int, event: bytes) -> Write | None:
@@ -150,7 +151,7 @@ def _decode_event(decoder: EventDecoder, stream: StreamId, sequence: int, event:
 
 
 def find_latest_timestamp(writes: Iterable[Write | None]) -> int:
-    """Returns the highest HLC timestamp among a run's decoded events, or 0.
+    """Returns the highest HLC timestamp among a batch's decoded events, or 0.
 
     The last event need not have it, because a copy, such as a report with held gauges, keeps its original timestamp.
     """

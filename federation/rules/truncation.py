@@ -48,22 +48,22 @@ class Truncations(dict[StreamId, list[Truncation]]):
 
     def __init__(self) -> None:
         super().__init__()
-        #: By stream and peer: the commit offset and last sequence number of the latest adopted run.
+        #: By stream and peer: the commit offset and last sequence number of the latest adopted batch.
         self._last_adopted: dict[tuple[StreamId, str], tuple[int, int]] = {}
-        #: By stream and peer: the commit offset of the latest adopted run that the next one did not continue.
+        #: By stream and peer: the commit offset of the latest adopted batch that the next one did not continue.
         self._abandoned_offsets: dict[tuple[StreamId, str], int] = {}
 
     def record_adopted(self, commit: event_pb2.Commit) -> None:
-        """Tracks a commit's adopted runs. Checkpoints omit them, because no comparison outlasts its process."""
+        """Tracks a commit's adopted batches. Checkpoints omit them, because no comparison outlasts its process."""
         for adopted in commit.repair.adopted:
-            source = stream_from_message(adopted.run.stream), adopted.peer
+            source = stream_from_message(adopted.batch.stream), adopted.peer
             offset, sequence = self._last_adopted.get(source, (-1, 0))
-            if adopted.run.first_sequence != sequence + 1:
+            if adopted.batch.first_sequence != sequence + 1:
                 self._abandoned_offsets[source] = offset
-            self._last_adopted[source] = commit.offset, adopted.run.signature.sequence
+            self._last_adopted[source] = commit.offset, adopted.batch.signature.sequence
 
     def is_adoption_contiguous(self, stream: StreamId, peer: str, first_offset: int) -> bool:
-        """Returns whether the runs adopted from `peer` since `first_offset` have consecutive sequence numbers."""
+        """Returns whether the batches adopted from `peer` since `first_offset` have consecutive sequence numbers."""
         return self._abandoned_offsets.get((stream, peer), -1) < first_offset
 
     def has_adopted_from(self, stream: StreamId, peer: str) -> bool:
@@ -101,56 +101,61 @@ class Truncations(dict[StreamId, list[Truncation]]):
         return next(truncation.last_sequence for truncation in self[stream] if truncation.offset == truncation_offset)
 
     def filter_commit(self, commit: event_pb2.Commit) -> event_pb2.Commit:
-        """Returns the commit with dropped runs removed and adopted runs added, or `commit` itself if unchanged."""
+        """Returns the commit with dropped batches removed and adopted batches added, or `commit` itself if
+        unchanged.
+        """
         if not self:
             return commit
-        runs = [run for run, dropped_by in self.runs(commit) if dropped_by is None]
-        if runs == list(commit.runs):
+        batches = [batch for batch, dropped_by in self.batches(commit) if dropped_by is None]
+        if batches == list(commit.batches):
             return commit
         filtered_commit = event_pb2.Commit()
         filtered_commit.CopyFrom(commit)
-        del filtered_commit.runs[:]
-        filtered_commit.runs.extend(runs)
+        del filtered_commit.batches[:]
+        filtered_commit.batches.extend(batches)
         return filtered_commit
 
-    def runs(self, commit: event_pb2.Commit) -> Iterator[tuple[event_pb2.Run, int | None]]:
-        """Yields each run of a commit with the offset of the truncation that dropped it, or None if it is valid."""
+    def batches(self, commit: event_pb2.Commit) -> Iterator[tuple[event_pb2.EventBatch, int | None]]:
+        """Yields each batch of a commit with the offset of the truncation that dropped it, or None if it is valid."""
         if not self:
-            yield from ((run, None) for run in commit.runs)
+            yield from ((batch, None) for batch in commit.batches)
             return
-        for run in commit.runs:
-            stream = stream_from_message(run.stream)
-            yield self._truncate_run(stream, commit.offset, run)
-        for adopted_run in commit.repair.adopted:
-            run = adopted_run.run
-            stream = stream_from_message(run.stream)
+        for batch in commit.batches:
+            stream = stream_from_message(batch.stream)
+            yield self._truncate_batch(stream, commit.offset, batch)
+        for adopted_batch in commit.repair.adopted:
+            batch = adopted_batch.batch
+            stream = stream_from_message(batch.stream)
             for truncation in self.get(stream, ()):
                 if (
-                    truncation.peer == adopted_run.peer
+                    truncation.peer == adopted_batch.peer
                     and truncation.adopted_offset is not None
                     and truncation.adopted_offset <= commit.offset < truncation.offset
                 ):
-                    yield self._truncate_run(stream, truncation.offset + 1, run)
+                    yield self._truncate_batch(stream, truncation.offset + 1, batch)
                     break
 
-    def _truncate_run(self, stream: StreamId, offset: int, run: event_pb2.Run) -> tuple[event_pb2.Run, int | None]:
-        """Returns a run that takes effect at `offset`, and the offset of the truncation that drops it, if any.
+    def _truncate_batch(
+        self, stream: StreamId, offset: int, batch: event_pb2.EventBatch
+    ) -> tuple[event_pb2.EventBatch, int | None]:
+        """Returns a batch that takes effect at `offset`, and the offset of the truncation that drops it, if any.
 
-        A truncation also applies to the runs in its own commit. The leader truncates at the end of a run, but another
-        replica or a concurrent pruning job may have joined that run to the next one. Such a run is shortened again.
+        A truncation also applies to the batches in its own commit. The leader truncates at the end of a batch, but
+        another replica or a concurrent pruning job may have joined that batch to the next one. Such a batch is
+        shortened again.
         """
         for truncation in self.get(stream, ()):
-            if offset > truncation.offset or run.signature.sequence <= truncation.last_sequence:
+            if offset > truncation.offset or batch.signature.sequence <= truncation.last_sequence:
                 continue
-            if run.first_sequence > truncation.last_sequence or not is_collapsed(run):
-                return run, truncation.offset
-            run = event_pb2.Run(
-                stream=run.stream,
-                first_sequence=run.first_sequence,
-                events=run.events[: truncation.last_sequence + 1 - run.first_sequence],
+            if batch.first_sequence > truncation.last_sequence or not is_collapsed(batch):
+                return batch, truncation.offset
+            batch = event_pb2.EventBatch(
+                stream=batch.stream,
+                first_sequence=batch.first_sequence,
+                events=batch.events[: truncation.last_sequence + 1 - batch.first_sequence],
                 signature=event_pb2.BatchSignature.FromString(truncation.last_signature),
             )
-        return run, None
+        return batch, None
 
 
 def parse_truncations(commit: event_pb2.Commit) -> list[Truncation]:
@@ -203,7 +208,7 @@ class ReappendQueue:
     def record_dropped(
         self, offset: int, truncation_offset: int, stream: StreamId, writes: Iterable[Write | None]
     ) -> None:
-        """Records that the truncation at `truncation_offset` drops a local run from the commit at `offset`."""
+        """Records that the truncation at `truncation_offset` drops a local batch from the commit at `offset`."""
         offsets = self._waiting.setdefault(truncation_offset, [])
         if not offsets or offsets[-1] != offset:
             offsets.append(offset)

@@ -28,15 +28,15 @@ from federation.rules.restrictions import (
     StreamLimit,
     StreamRestrictions,
 )
-from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.streams import ReceivedBatch, StreamState
 from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 
 #: Permanent rejection reasons. The remaining events of such a stream are not kept in memory.
 FINAL_REASONS = frozenset({STREAM_REVOKED, CHAIN_CONFLICT})
 
 
-class RunSegment(NamedTuple):
-    """Describes how to handle a run's events up to sequence number `last`."""
+class BatchSegment(NamedTuple):
+    """Describes how to handle a batch's events up to sequence number `last`."""
 
     last: int = 0
     #: The reason why the events cannot be applied now, or empty if they can.
@@ -56,7 +56,7 @@ class ValidityChecker:
         self.restrictions = StreamRestrictions(keys)
         #: The truncations that determine which events replay must drop.
         self.truncations = Truncations()
-        #: Streams with a truncation that was not preloaded. Their later runs are ignored until the rebuild.
+        #: Streams with a truncation that was not preloaded. Their later batches are ignored until the rebuild.
         self.truncated_late: set[StreamId] = set()
         #: Invalidations known before the replay reaches their events.
         self.preloaded = KnownInvalidations()
@@ -183,7 +183,7 @@ class ValidityChecker:
         superseding_stream = local_stream._replace(origin=superseding_write.origin)
         superseding_offset = self._streams[superseding_stream].index.require_offset(superseding_write.sequence)
         replacement_offset = self._streams[local_stream].index.require_offset(replacement.sequence)
-        # A truncation takes effect after the runs in its own commit.
+        # A truncation takes effect after the batches in its own commit.
         arrived_earlier = superseding_offset <= truncation.offset or superseding_offset < replacement_offset
         # If the superseding write's stream was also truncated, the write may have arrived together with the
         # replacement.
@@ -241,16 +241,16 @@ class ValidityChecker:
             ),
         )
 
-    def next_segment(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun) -> RunSegment:
-        """Decides whether to apply, skip or block the next events of `run`, given revocations and operator
+    def next_segment(self, stream: StreamId, stream_state: StreamState, batch: ReceivedBatch) -> BatchSegment:
+        """Decides whether to apply, skip or block the next events of `batch`, given revocations and operator
         decisions.
         """
-        next_sequence, end_sequence = stream_state.applied + 1, run.signature.sequence
+        next_sequence, end_sequence = stream_state.applied + 1, batch.signature.sequence
         limit, is_certified = self.limit(stream), False
         if limit is not None:
-            reason = self._check_limit(stream, stream_state, run, limit)
+            reason = self._check_limit(stream, stream_state, batch, limit)
             if reason:
-                return RunSegment(reason=reason)
+                return BatchSegment(reason=reason)
             end_sequence = min(end_sequence, limit.last)
             # If the chain hash at the limit matches the revocation, the upstream controller has certified all events up
             # to that point, whichever keys signed them.
@@ -258,23 +258,25 @@ class ValidityChecker:
         decision = self._find_decision(stream, stream_state, next_sequence)
         if decision is not None and decision.discards:
             if stream_state.get_chain_hash(decision.last, decision.chain_hash) is None:
-                return RunSegment(reason="DECISION_AHEAD")
-            return RunSegment(min(end_sequence, decision.last), skipped=True)
+                return BatchSegment(reason="DECISION_AHEAD")
+            return BatchSegment(min(end_sequence, decision.last), skipped=True)
         if decision is not None:
-            return RunSegment(min(end_sequence, decision.last), is_certified=True)
+            return BatchSegment(min(end_sequence, decision.last), is_certified=True)
         boundaries = [
             candidate.first - 1 for candidate in self.restrictions.decisions(stream) if candidate.first > next_sequence
         ]
-        return RunSegment(min([end_sequence, *boundaries]), is_certified=is_certified)
+        return BatchSegment(min([end_sequence, *boundaries]), is_certified=is_certified)
 
-    def _check_limit(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit) -> str:
-        """Checks a run against the stream's limit. Returns a rejection reason, or an empty string.
+    def _check_limit(
+        self, stream: StreamId, stream_state: StreamState, batch: ReceivedBatch, limit: StreamLimit
+    ) -> str:
+        """Checks a batch against the stream's limit. Returns a rejection reason, or an empty string.
 
-        The run is rejected if the limit has been reached, or if the stream's chain hash contradicts the revocation.
+        The batch is rejected if the limit has been reached, or if the stream's chain hash contradicts the revocation.
         """
         if stream_state.applied >= limit.last:
             return limit.reason
-        if limit.chain_hash and run.signature.sequence >= limit.last:
+        if limit.chain_hash and batch.signature.sequence >= limit.last:
             local_hash = stream_state.get_chain_hash(limit.last, limit.chain_hash)
             if local_hash is not None and local_hash != limit.chain_hash:
                 self.restrictions.mark_contradicted(stream)

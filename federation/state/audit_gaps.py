@@ -59,18 +59,18 @@ class AuditGapFinder:
         #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
         self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = defaultdict(dict)
 
-    def add(self, stream: StreamId, run: event_pb2.Run) -> None:
-        """Records the audit entries or audited writes in a run."""
+    def add(self, stream: StreamId, batch: event_pb2.EventBatch) -> None:
+        """Records the audit entries or audited writes in a batch."""
         controller, incarnation = stream.origin
         current_incarnation = self._current_incarnations.get(controller)
         if current_incarnation is None:
             return
         if stream.lane is Lane.AUDIT:
-            for _, event in _parse_events(run):
+            for _, event in _parse_events(batch):
                 self._entry_timestamps[controller].add(event.hlc)
                 self._unmatched_writes.pop((controller, event.hlc), None)
         elif incarnation < current_incarnation:
-            for sequence, event in _parse_events(run):
+            for sequence, event in _parse_events(batch):
                 if event.audit_hlc and event.audit_hlc not in self._entry_timestamps[controller]:
                     self._add_unmatched(stream, sequence, event)
 
@@ -90,7 +90,7 @@ class AuditGapFinder:
             return  # The same write is listed under its resource.
         writes = self._unmatched_writes[stream.origin.controller, event.audit_hlc]
         writes[stream.domain, event.subject] = _AuditedWrite(
-            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_run(sequence), event.audit_hlc)),
+            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_batch(sequence), event.audit_hlc)),
             stream.domain,
             stream.origin,
             event.subject[:MAX_NAME_CHARS],
@@ -98,9 +98,9 @@ class AuditGapFinder:
         )
 
 
-def _parse_events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
+def _parse_events(batch: event_pb2.EventBatch) -> Iterator[tuple[int, event_pb2.Event]]:
     """Yields (sequence number, event) pairs. Skips corrupt events, which hash chain verification reports."""
-    for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+    for sequence, encoded_event in enumerate(batch.events, batch.first_sequence):
         with suppress(DecodeError):
             yield sequence, event_pb2.Event.FromString(encoded_event)
 

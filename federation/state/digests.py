@@ -176,6 +176,6 @@ def _hash_applied_events(state: DigestSource, stream: StreamId) -> int:
         chain_hash, unapplied_count = limit.chain_hash, 0
     result = int.from_bytes(chain_hash[:8]) * (2 * unapplied_count + 1)
     for first, last in progress.skipped:
-        # These terms telescope, so it does not matter how a skipped range was split into runs.
+        # These terms telescope, so it does not matter how a skipped range was split into batches.
         result += last**3 - (first - 1) ** 3
     return result

@@ -1,11 +1,11 @@
-"""The fast path for merging a run of events, which handles nearly all events in a backlog.
+"""The fast path for merging a batch of events, which handles nearly all events in a backlog.
 
 A write is *plain* if it simply sets the only value of its key in the current authority term, is not involved in a
 conflict, and does not affect replication itself. All other writes take the slow path, where
-`federation.state.run_applier` checks them and `FederationState` merges them individually. Both paths produce the same
+`federation.state.batch_applier` checks them and `FederationState` merges them individually. Both paths produce the same
 state.
 
-A plain report does not load a cold node. The reports that a run replaces are read from the store in one batch.
+A plain report does not load a cold node. The reports that a batch replaces are read from the store at once.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import B, Key, StreamId
 from federation.events.merge import Siblings
-from federation.rules.streams import ReceivedRun
+from federation.rules.streams import ReceivedBatch
 from federation.state.applied import AppliedCommit
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
@@ -133,11 +133,11 @@ class ScratchState(FederationState):
         self,
         offset: int,
         commit: event_pb2.Commit,
-        prepared_runs: dict[tuple[StreamId, int], ReceivedRun] | None = None,
+        prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] | None = None,
     ) -> AppliedCommit:
         """See `FederationState.apply`."""
-        self._copy_streams(stream_from_message(run.stream) for run in commit.runs)
-        return super().apply(offset, commit, prepared_runs)
+        self._copy_streams(stream_from_message(batch.stream) for batch in commit.batches)
+        return super().apply(offset, commit, prepared_batches)
 
     def _copy_streams(self, streams: Iterable[StreamId]) -> None:
         for stream in streams:

@@ -15,6 +15,7 @@ from federation.errors import CorruptLog
 from federation.events.aspects import (
     AUDIT,
     AUTHORITY,
+    BATCH_DECISION,
     CONFIRMATION,
     CONFLICT,
     DECLARED,
@@ -25,7 +26,6 @@ from federation.events.aspects import (
     PLACEMENT,
     RETIREMENT,
     ROOT_KEY_ROTATION,
-    RUN_DECISION,
     STREAM_REVOKED,
     TIMESTAMP_CAP,
 )
@@ -43,14 +43,15 @@ from federation.events.incarnations import (
 from federation.events.merge import Precedence, Siblings, Weight, conflicting_writes, merge, pick_winner, write_weight
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, CONTEXT_UNKNOWN, adopt_genesis, check_granting_write
 from federation.rules.authority import AuthorityTable
-from federation.rules.evidence import RejectedRuns
+from federation.rules.evidence import RejectedBatches
 from federation.rules.keys import KeyRing
 from federation.rules.restrictions import INVALIDATING_ASPECTS, KnownInvalidations, StreamLimit, decision_stream
-from federation.rules.streams import ReceivedRun, StreamState, decode_run, find_latest_timestamp
+from federation.rules.streams import ReceivedBatch, StreamState, decode_batch, find_latest_timestamp
 from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
 from federation.state.applied import AuditItem as AuditItem
+from federation.state.batch_applier import BatchApplier, MergeFunctions
 from federation.state.citations import CitationChecker
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
@@ -61,7 +62,6 @@ from federation.state.fast_path import merge_fast_path
 from federation.state.orphaned_writes import OrphanedWrites
 from federation.state.preempted_writes import PreemptedWrites, is_cited
 from federation.state.requests import IdempotencyCache
-from federation.state.run_applier import MergeFunctions, RunApplier
 from federation.state.stream_directory import StreamDirectory
 from federation.state.table import Aspects, SubjectTable
 from federation.state.timestamp_caps import TimestampCaps
@@ -120,7 +120,7 @@ class FederationState:
         self.clock = 0
         #: Sorted offsets of the commits that contain control events.
         self.control_offsets = array("Q")
-        self.evidence = RejectedRuns()
+        self.evidence = RejectedBatches()
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
         self.preempted_writes = PreemptedWrites()
@@ -136,7 +136,7 @@ class FederationState:
         self.citations = CitationChecker(
             self.streams, self.stream_directory, self.authority, self.validity.restrictions, self.keys
         )
-        self._applier = RunApplier(controller, self.keys, self.authority, self.validity, self.voided, self.citations)
+        self._applier = BatchApplier(controller, self.keys, self.authority, self.validity, self.voided, self.citations)
         #: Streams to recheck whenever control records change.
         self.blocked = self._applier.blocked
         #: The streams that have a `quarantine_reason`.
@@ -283,11 +283,11 @@ class FederationState:
         self,
         offset: int,
         commit: event_pb2.Commit,
-        prepared_runs: dict[tuple[StreamId, int], ReceivedRun] | None = None,
+        prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] | None = None,
     ) -> AppliedCommit:
         """Applies the commit at `offset` and returns the resulting changes.
 
-        `prepared_runs` can supply runs that are already decoded, keyed by (stream, first sequence number).
+        `prepared_batches` can supply batches that are already decoded, keyed by (stream, first sequence number).
 
         Raises:
             CorruptLog: If commit offsets or sequence numbers are not consecutive.
@@ -300,29 +300,29 @@ class FederationState:
         self.clock = commit.clock
         voided_grant_count = len(self.voided.grants)
         truncations, truncated_late = self.validity.truncations, self.validity.truncated_late
-        for run, dropped_by in truncations.runs(commit):
-            stream = stream_from_message(run.stream)
+        for batch, dropped_by in truncations.batches(commit):
+            stream = stream_from_message(batch.stream)
             if stream in truncated_late:
                 continue
             if dropped_by is not None:
-                writes = decode_run(self.decoder, stream, run).writes
+                writes = decode_batch(self.decoder, stream, batch).writes
                 if stream.origin.controller == self.controller:
                     self.reappend_queue.record_dropped(offset, dropped_by, stream, writes)
                 self.dropped.add(stream.domain, writes)
                 self.voided.check_dropped(stream, writes, truncations.last_in_common(stream, dropped_by))
                 continue
-            received_run = prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
-            if received_run is None:
-                received_run = decode_run(self.decoder, stream, run)
-            self._append_run(stream, run, received_run, commit, applied_commit)
-        for rejected_run in commit.quarantined:
-            stream = stream_from_message(rejected_run.run.stream)
+            received_batch = prepared_batches.get((stream, batch.first_sequence)) if prepared_batches else None
+            if received_batch is None:
+                received_batch = decode_batch(self.decoder, stream, batch)
+            self._append_batch(stream, batch, received_batch, commit, applied_commit)
+        for rejected_batch in commit.quarantined:
+            stream = stream_from_message(rejected_batch.batch.stream)
             decisions = self.validity.restrictions.decisions(stream)
-            self.evidence.add(stream, rejected_run, offset, commit.time_ms, decisions)
-            applied_commit.quarantined.append((stream, rejected_run.reason))
+            self.evidence.add(stream, rejected_batch, offset, commit.time_ms, decisions)
+            applied_commit.quarantined.append((stream, rejected_batch.reason))
             # A revoked controller could invent any number of domains.
-            if rejected_run.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
-                self.voided.add(stream, self._decode_if_authentic(stream, rejected_run))
+            if rejected_batch.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
+                self.voided.add(stream, self._decode_if_authentic(stream, rejected_batch))
         if (self.voided.grants or self.authority.retired) and (
             applied_commit.authority_changed
             or len(self.voided.grants) > voided_grant_count
@@ -337,17 +337,17 @@ class FederationState:
         self.next_offset = offset + 1
         return applied_commit
 
-    def _decode_if_authentic(self, stream: StreamId, rejected: event_pb2.QuarantinedRun) -> Sequence[Write | None]:
-        """Returns a rejected run's events, or nothing if someone other than their writer could have made them up.
+    def _decode_if_authentic(self, stream: StreamId, rejected: event_pb2.QuarantinedBatch) -> Sequence[Write | None]:
+        """Returns a rejected batch's events, or nothing if someone other than their writer could have made them up.
 
-        A run that does not continue the local stream cannot be checked against its signature, so the writer must send
+        A batch that does not continue the local stream cannot be checked against its signature, so the writer must send
         it.
         """
-        run = rejected.run
-        is_authentic = self.keys.is_signature_valid(stream, run.signature) and (
-            rejected.peer == stream.origin.controller or matches_signature(self.chain_hash(stream), run)
+        batch = rejected.batch
+        is_authentic = self.keys.is_signature_valid(stream, batch.signature) and (
+            rejected.peer == stream.origin.controller or matches_signature(self.chain_hash(stream), batch)
         )
-        return decode_run(self.decoder, stream, run).writes if is_authentic else ()
+        return decode_batch(self.decoder, stream, batch).writes if is_authentic else ()
 
     def _apply_repair(self, commit: event_pb2.Commit, applied_commit: AppliedCommit) -> None:
         repair = commit.repair
@@ -363,49 +363,51 @@ class FederationState:
         if applied_commit.authority_changed:
             applied_commit.authority_domains.update(self.authority.records)
 
-    def _append_run(
+    def _append_batch(
         self,
         stream: StreamId,
-        run: event_pb2.Run,
-        received_run: ReceivedRun,
+        batch: event_pb2.EventBatch,
+        received_batch: ReceivedBatch,
         commit: event_pb2.Commit,
         applied_commit: AppliedCommit,
     ) -> None:
-        """Adds a run of events to its stream, applies it if possible, and retries any streams that it unblocks."""
+        """Adds a batch of events to its stream, applies it if possible, and retries any streams that it unblocks."""
         offset = applied_commit.offset
         stream_state = self.streams.get(stream)
         if stream_state is None:
             stream_state = self.streams[stream] = StreamState(0, chain_start(stream))
             self.stream_directory.add(stream)
-        if run.first_sequence != stream_state.received + 1:
+        if batch.first_sequence != stream_state.received + 1:
             raise CorruptLog(
                 f"event log is corrupt: expected event {stream_state.received + 1} of {stream}, got event "
-                f"{run.first_sequence}"
+                f"{batch.first_sequence}"
             )
         previous_hash = stream_state.chain_hash
-        stream_state.received = run.signature.sequence
-        stream_state.chain_hash = run.signature.chain_hash
-        last_write = received_run.writes[-1]
-        hlc_timestamp = max(find_latest_timestamp(received_run.writes), run.removed_hlc if last_write is None else 0)
-        if last_write is None and run.first_sequence > 1 and is_collapsed(run):
+        stream_state.received = batch.signature.sequence
+        stream_state.chain_hash = batch.signature.chain_hash
+        last_write = received_batch.writes[-1]
+        hlc_timestamp = max(
+            find_latest_timestamp(received_batch.writes), batch.removed_hlc if last_write is None else 0
+        )
+        if last_write is None and batch.first_sequence > 1 and is_collapsed(batch):
             stream_state.has_chain_gap = True
         stream_state.index.add(
-            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), hlc_timestamp
+            stream_state.received, offset, commit.time_ms, received_batch.count_by_kind(), hlc_timestamp
         )
         if self.validity.restrictions.affects(stream):
-            received_run = received_run.with_events(run.events, previous_hash)
-        stream_state.waiting.append(received_run)
+            received_batch = received_batch.with_events(batch.events, previous_hash)
+        stream_state.waiting.append(received_batch)
         if stream.origin.controller == self.controller:
-            self.timestamp_caps.track_future_copies(stream, run.signature.chain_hash, received_run.writes, commit)
+            self.timestamp_caps.track_future_copies(stream, batch.signature.chain_hash, received_batch.writes, commit)
         else:
             self.timestamp_caps.track_future_events(
-                stream, run.signature.chain_hash, received_run.writes, commit.time_ms, commit.clock
+                stream, batch.signature.chain_hash, received_batch.writes, commit.time_ms, commit.clock
             )
-        self.dropped.record_applied(stream.domain, received_run.writes)
+        self.dropped.record_applied(stream.domain, received_batch.writes)
         if (
             stream in self.evidence
-            and self.keys.is_replaced(stream, run.signature.key_id, self.authority)
-            and self.evidence.dismiss_revalidated(stream, run.signature.sequence)
+            and self.keys.is_replaced(stream, batch.signature.key_id, self.authority)
+            and self.evidence.dismiss_revalidated(stream, batch.signature.sequence)
         ):
             applied_commit.record_authority_change(stream.domain)
         applied_commit.streams.add(stream)
@@ -414,8 +416,8 @@ class FederationState:
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
         self._advance(stream, applied_commit)
-        if stream_state.waiting and stream_state.waiting[-1] is received_run:
-            stream_state.waiting[-1] = received_run.with_events(run.events, previous_hash)
+        if stream_state.waiting and stream_state.waiting[-1] is received_batch:
+            stream_state.waiting[-1] = received_batch.with_events(batch.events, previous_hash)
         for other in self.stream_directory.list_streams([stream.domain]) if self.blocked else ():
             if other.lane is stream.lane and self.streams[other].waiting_reason == CONTEXT_UNKNOWN:
                 self._advance(other, applied_commit)
@@ -425,7 +427,7 @@ class FederationState:
                 self._advance(blocked_stream, applied_commit)
 
     def _advance(self, stream: StreamId, applied_commit: AppliedCommit) -> None:
-        """Applies a stream's waiting runs, as far as possible."""
+        """Applies a stream's waiting batches, as far as possible."""
         stream_state = self.streams[stream]
         is_new = not stream_state.applied
         merges = MergeFunctions(self._merge_fast_path, self._merge)
@@ -559,7 +561,7 @@ class FederationState:
     def _apply_control_record(self, stream: StreamId, key: Key, write: Write, applied_commit: AppliedCommit) -> None:
         """Applies a control record's side effects on authority, signing keys and validity.
 
-        Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
+        Blocked streams are rechecked only after the current batch, because the record's own stream may be among them.
         """
         aspect = write.aspect
         if aspect == TIMESTAMP_CAP:
@@ -610,7 +612,7 @@ class FederationState:
             body = deepcopy(body)
             body.deferred_by = stream.origin.controller
         self.validity.add_invalidation(aspect, body)
-        if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
+        if aspect == BATCH_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decision_stream(body), body.chain_hash)
 
     def _update_authority(self, key: Key, applied_commit: AppliedCommit) -> None:

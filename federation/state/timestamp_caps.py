@@ -23,7 +23,7 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import event_pb2, records_pb2
 
-#: Maximum number of pending caps per stream. Further runs are merged into the last pending cap.
+#: Maximum number of pending caps per stream. Further batches are merged into the last pending cap.
 MAX_UNCAPPED_PER_STREAM = 1000
 
 
@@ -104,8 +104,8 @@ class TimestampCaps:
 
         Args:
             stream: The stream that the events belong to.
-            chain_hash: The chain hash at the end of the run.
-            writes: The run's decoded events.
+            chain_hash: The chain hash at the end of the batch.
+            writes: The batch's decoded events.
             time_ms: The wall-clock time of the receiving commit, in milliseconds since the epoch.
             hlc_timestamp: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
@@ -126,8 +126,8 @@ class TimestampCaps:
 
         Args:
             stream: The local stream that contains the copies.
-            chain_hash: The chain hash at the end of the run.
-            writes: The run's decoded events.
+            chain_hash: The chain hash at the end of the batch.
+            writes: The batch's decoded events.
             commit: The enclosing commit, whose time is used as the cap.
         """
         max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))

@@ -87,9 +87,9 @@ class VoidedEvents:
         last_sequence = max(stream_state.applied, self.streams.get(stream, 0))
         if last_sequence == stream_state.received:
             return
-        for run in stream_state.waiting:
-            if run.signature.sequence > last_sequence:
-                writes = run.writes[max(0, last_sequence + 1 - run.first_sequence) :]
+        for batch in stream_state.waiting:
+            if batch.signature.sequence > last_sequence:
+                writes = batch.writes[max(0, last_sequence + 1 - batch.first_sequence) :]
                 self.add(stream, writes)
                 for write in writes:
                     if write is None:

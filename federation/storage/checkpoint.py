@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from federation.events.aspects import KEY_RETIREMENT, RUN_DECISION, STREAM_REVOKED
+from federation.events.aspects import BATCH_DECISION, KEY_RETIREMENT, STREAM_REVOKED
 from federation.events.codec import Write, dot_to_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.merge import Siblings
@@ -107,7 +107,7 @@ class CheckpointRecorder:
             stream: stream_state.index.closed_page_count for stream, stream_state in state.streams.items()
         }
         self._waiting = {
-            stream: {run.signature.sequence for run in stream_state.waiting}
+            stream: {batch.signature.sequence for batch in stream_state.waiting}
             for stream, stream_state in state.streams.items()
             if stream_state.waiting
         }
@@ -147,7 +147,7 @@ class CheckpointRecorder:
         self._dirty_streams.clear()
         if self._authority_changed or self._has_preempted_writes != bool(state.preempted_writes):
             self._has_preempted_writes = bool(state.preempted_writes)
-            # A new decision may have discarded a rejected run.
+            # A new decision may have discarded a rejected batch.
             self._evidence_changed = self._evidence_changed or bool(state.evidence)
             delta.put["authority"] = _encode_authorities(state)
         if self._evidence_changed:
@@ -194,7 +194,7 @@ class CheckpointRecorder:
             received=stream_state.received,
             chain_hash=stream_state.chain_hash,
             applied=stream_state.applied,
-            partial_run_timestamp=stream_state.partial_run_timestamp,
+            partial_batch_timestamp=stream_state.partial_batch_timestamp,
             index_page_count=stream_state.index.closed_page_count,
             waiting_reason=stream_state.waiting_reason,
             quarantine_reason=stream_state.quarantine_reason,
@@ -237,26 +237,26 @@ class CheckpointRecorder:
     def _put_waiting(
         self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState, stream_number: int
     ) -> None:
-        """Updates the checkpoint's copy of the stream's received but unapplied runs."""
+        """Updates the checkpoint's copy of the stream's received but unapplied batches."""
         stored_sequences = self._waiting.pop(stream, set())
         if not stream_state.waiting and not stored_sequences:
             return
-        waiting_runs = {run.signature.sequence: run for run in stream_state.waiting}
-        for sequence, run in waiting_runs.items():
+        waiting_batches = {batch.signature.sequence: batch for batch in stream_state.waiting}
+        for sequence, batch in waiting_batches.items():
             if sequence not in stored_sequences:
-                delta.put[f"waiting/{stream_number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
+                delta.put[f"waiting/{stream_number:08}/{sequence:012}"] = snapshot_pb2.WaitingBatch(
                     stream=stream_to_message(stream),
-                    signature=run.signature,
-                    events=run.events,
-                    verified=run.verified,
-                    follows=run.previous_hash,
+                    signature=batch.signature,
+                    events=batch.events,
+                    verified=batch.verified,
+                    follows=batch.previous_hash,
                 ).SerializeToString()
         delta.dropped.extend(
             f"waiting/{stream_number:08}/{stale_sequence:012}"
-            for stale_sequence in stored_sequences - waiting_runs.keys()
+            for stale_sequence in stored_sequences - waiting_batches.keys()
         )
-        if waiting_runs:
-            self._waiting[stream] = set(waiting_runs)
+        if waiting_batches:
+            self._waiting[stream] = set(waiting_batches)
 
     def _put_orphaned_writes(self, delta: CheckpointDelta) -> None:
         """Stores each orphaned write in its own part, because a thief chooses their number and size."""
@@ -424,7 +424,7 @@ def _encode_authorities(state: FederationState) -> bytes:
 def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2.Bounds:
     return snapshot_pb2.Bounds(
         revocations=invalidations.bodies(STREAM_REVOKED),
-        decisions=invalidations.bodies(RUN_DECISION),
+        decisions=invalidations.bodies(BATCH_DECISION),
         key_retirements=invalidations.bodies(KEY_RETIREMENT),
         contradicted=[stream_to_message(stream) for stream in sorted(invalidations.contradicted)],
         truncations=[
@@ -449,8 +449,8 @@ def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2
 def _encode_evidence(state: FederationState) -> bytes:
     return snapshot_pb2.AllEvidence(
         streams=[
-            snapshot_pb2.Evidence(stream=stream_to_message(stream), runs=runs.values())
-            for stream, runs in state.evidence.items()
+            snapshot_pb2.Evidence(stream=stream_to_message(stream), batches=batches.values())
+            for stream, batches in state.evidence.items()
         ]
     ).SerializeToString()
 

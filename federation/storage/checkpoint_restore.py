@@ -11,13 +11,13 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
-from federation.events.aspects import CONFLICT, KEY_RETIREMENT, RUN_DECISION, STREAM_REVOKED
+from federation.events.aspects import BATCH_DECISION, CONFLICT, KEY_RETIREMENT, STREAM_REVOKED
 from federation.events.codec import aspect_by_name, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.rules.packed_columns import unpack_columns
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.stream_index import StreamIndex
-from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.streams import ReceivedBatch, StreamState
 from federation.rules.truncation import Truncation
 from federation.state.applied import AuditItem
 from federation.state.conflicts import UnrecordedConflict
@@ -117,19 +117,19 @@ class _Restorer:
                 quarantine_reason=part.quarantine_reason,
                 keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
                 skipped=[(span.first_sequence, span.last_sequence) for span in part.skipped],
-                partial_run_timestamp=part.partial_run_timestamp,
+                partial_batch_timestamp=part.partial_batch_timestamp,
                 has_chain_gap=part.has_chain_gap,
             )
             if part.blocked:
                 state.blocked.add(stream)
             if part.quarantine_reason:
                 state.quarantined.add(stream)
-        for run in self._read_parts("waiting", snapshot_pb2.WaitingRun):
-            self._restore_waiting_run(run)
+        for batch in self._read_parts("waiting", snapshot_pb2.WaitingBatch):
+            self._restore_waiting_batch(batch)
         for part in self._read_parts("evidence", snapshot_pb2.AllEvidence):
             for evidence in part.streams:
-                runs = {run.chain_hash: run for run in evidence.runs}
-                state.evidence[stream_from_message(evidence.stream)] = runs
+                batches = {batch.chain_hash: batch for batch in evidence.batches}
+                state.evidence[stream_from_message(evidence.stream)] = batches
         return stream_numbers
 
     def _restore_index(self, stream_number: int, position: snapshot_pb2.StoredPosition) -> StreamIndex:
@@ -144,15 +144,15 @@ class _Restorer:
             raise CorruptStore(f"the index of stream {stream_number} in the checkpoint does not match its position")
         return index
 
-    def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
-        stream = stream_from_message(run.stream)
-        first_sequence = run.signature.sequence - len(run.events) + 1
+    def _restore_waiting_batch(self, batch: snapshot_pb2.WaitingBatch) -> None:
+        stream = stream_from_message(batch.stream)
+        first_sequence = batch.signature.sequence - len(batch.events) + 1
         writes = [
             self._state.decoder.decode(stream, sequence, encoded_event)
-            for sequence, encoded_event in enumerate(run.events, first_sequence)
+            for sequence, encoded_event in enumerate(batch.events, first_sequence)
         ]
         waiting = self._state.streams[stream].waiting
-        waiting.append(ReceivedRun(run.signature, writes, run.verified, run.follows, tuple(run.events)))
+        waiting.append(ReceivedBatch(batch.signature, writes, batch.verified, batch.follows, tuple(batch.events)))
 
     def _restore_digests(self) -> None:
         sections = self._state.digests.sections
@@ -260,7 +260,7 @@ def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations
     invalidations = KnownInvalidations()
     for aspect, bodies in (
         (STREAM_REVOKED, part.revocations),
-        (RUN_DECISION, part.decisions),
+        (BATCH_DECISION, part.decisions),
         (KEY_RETIREMENT, part.key_retirements),
     ):
         for body in bodies:

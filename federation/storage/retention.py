@@ -12,9 +12,9 @@ For example, with four writes to one key and the cutoff on day 10:
     3      12   kept: written after the cutoff
     4      15   kept: the current value
 
-A removed event leaves a placeholder with its digest, so sequence numbers do not change, and the rest of its run stays
-verifiable. A run without any remaining event needs no digests. It is collapsed, and joined to its collapsed neighbours
-in the same writer epoch (see `federation.events.chain`).
+A removed event leaves a placeholder with its digest, so sequence numbers do not change, and the rest of its batch stays
+verifiable. A batch without any remaining event needs no digests. It is collapsed, and joined to its collapsed
+neighbours in the same writer epoch (see `federation.events.chain`).
 
 The approach resembles Kafka's log compaction, which also keeps the latest value per key and preserves offsets. The
 handling of causal contexts and signatures is specific to Souverix.
@@ -42,7 +42,7 @@ from federation.events.identifiers import Aspect, Origin, StreamId, as_dot
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
-#: Maximum number of events in a joined run. It keeps the run far below the size that peers accept.
+#: Maximum number of events in a joined batch. It keeps the batch far below the size that peers accept.
 MAX_JOINED_EVENTS = 50_000
 
 #: Returns whether an event is past its retention period, given its stream, message, aspect, and commit time in
@@ -90,20 +90,20 @@ class SupersededEventFinder:
 
     def scan(self, commit: event_pb2.Commit) -> None:
         """Scans one commit. Commits must be passed in reverse log order."""
-        for run in reversed(commit.runs):
-            stream = stream_from_message(run.stream)
-            if self._is_prunable(stream) and get_epoch(run.signature.chain_hash):
-                self._scan_run(stream, run, commit.time_ms)
+        for batch in reversed(commit.batches):
+            stream = stream_from_message(batch.stream)
+            if self._is_prunable(stream) and get_epoch(batch.signature.chain_hash):
+                self._scan_batch(stream, batch, commit.time_ms)
 
-    def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
-        """Scans a run in reverse. Reads only the necessary fields, because a log can have millions of events."""
+    def _scan_batch(self, stream: StreamId, batch: event_pb2.EventBatch, time_ms: int) -> None:
+        """Scans a batch in reverse. Reads only the necessary fields, because a log can have millions of events."""
         try:
-            events = event_pb2.RunEvents.FromString(run.SerializeToString()).events
+            events = event_pb2.BatchEvents.FromString(batch.SerializeToString()).events
         except DecodeError:
-            # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
+            # Keep the whole batch, because an invalid event makes it impossible to determine what is superseded.
             return
         domain, writer, contexts = stream.domain, stream.origin, self._contexts
-        for sequence, event in zip(range(run.signature.sequence, 0, -1), reversed(events), strict=False):
+        for sequence, event in zip(range(batch.signature.sequence, 0, -1), reversed(events), strict=False):
             try:
                 aspect = get_event_aspect(stream, event)
             except InvalidWrite:
@@ -130,79 +130,79 @@ def prune_commits(
 ) -> list[event_pb2.Commit]:
     """Returns consecutive commits with the `superseded_sequences` events (sequence numbers by stream) removed.
 
-    A run that becomes empty is joined to the stream's next run if that run is also empty, so a commit may end up
-    with no runs. Retained events stay in their original commits.
+    A batch that becomes empty is joined to the stream's next batch if that batch is also empty, so a commit may end up
+    with no batches. Retained events stay in their original commits.
     """
-    pruned_commits: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
-    #: The location (run list and index) of each stream's latest run, if that run is now empty.
-    empty_runs: dict[StreamId, tuple[list[event_pb2.Run | None], int]] = {}
+    pruned_commits: list[tuple[event_pb2.Commit, list[event_pb2.EventBatch | None]]] = []
+    #: The location (batch list and index) of each stream's latest batch, if that batch is now empty.
+    empty_batches: dict[StreamId, tuple[list[event_pb2.EventBatch | None], int]] = {}
     for commit in commits:
-        runs: list[event_pb2.Run | None] = []
-        for run in commit.runs:
-            stream = stream_from_message(run.stream)
-            pruned_run = _remove_events(run, superseded_sequences.get(stream, ()))
-            empty_location = empty_runs.pop(stream, None)
+        batches: list[event_pb2.EventBatch | None] = []
+        for batch in commit.batches:
+            stream = stream_from_message(batch.stream)
+            pruned_batch = _remove_events(batch, superseded_sequences.get(stream, ()))
+            empty_location = empty_batches.pop(stream, None)
             if empty_location is not None:
-                earlier_runs, index = empty_location
-                joined_run = _join_runs(earlier_runs[index], pruned_run)
-                if joined_run is not None:
-                    earlier_runs[index], pruned_run = None, joined_run
-            if is_collapsed(pruned_run):
-                empty_runs[stream] = runs, len(runs)
-            runs.append(pruned_run)
-        pruned_commits.append((commit, runs))
-    return [_with_runs(commit, runs) for commit, runs in pruned_commits]
+                earlier_batches, index = empty_location
+                joined_batch = _join_batches(earlier_batches[index], pruned_batch)
+                if joined_batch is not None:
+                    earlier_batches[index], pruned_batch = None, joined_batch
+            if is_collapsed(pruned_batch):
+                empty_batches[stream] = batches, len(batches)
+            batches.append(pruned_batch)
+        pruned_commits.append((commit, batches))
+    return [_with_batches(commit, batches) for commit, batches in pruned_commits]
 
 
-def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) -> event_pb2.Run:
-    """Returns the run with its superseded events replaced by placeholders."""
-    first, events = run.first_sequence, run.events
+def _remove_events(batch: event_pb2.EventBatch, superseded_sequences: Collection[int]) -> event_pb2.EventBatch:
+    """Returns the batch with its superseded events replaced by placeholders."""
+    first, events = batch.first_sequence, batch.events
     remaining_events = [
         build_placeholder(event) if sequence in superseded_sequences else event
         for sequence, event in enumerate(events, first)
     ]
     if not superseded_sequences or remaining_events == events:
-        return run
-    removed_hlc = run.removed_hlc
+        return batch
+    removed_hlc = batch.removed_hlc
     if events[-1] != remaining_events[-1]:
         removed_hlc = event_pb2.Event.FromString(events[-1]).hlc
     if all(map(is_pruned, remaining_events)):
         remaining_events = [PRUNED_EVENT] * len(events)
-    return event_pb2.Run(
-        stream=run.stream,
+    return event_pb2.EventBatch(
+        stream=batch.stream,
         first_sequence=first,
         events=remaining_events,
-        signature=run.signature,
+        signature=batch.signature,
         removed_hlc=removed_hlc,
     )
 
 
-def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2.Run | None:
-    """Joins an empty run to the following run, or returns None if they must stay separate."""
+def _join_batches(empty_batch: event_pb2.EventBatch | None, batch: event_pb2.EventBatch) -> event_pb2.EventBatch | None:
+    """Joins an empty batch to the following batch, or returns None if they must stay separate."""
     if (
-        empty_run is None
-        or not is_collapsed(run)
-        or not can_join(empty_run.signature, run.signature)
-        or len(empty_run.events) + len(run.events) > MAX_JOINED_EVENTS
+        empty_batch is None
+        or not is_collapsed(batch)
+        or not can_join(empty_batch.signature, batch.signature)
+        or len(empty_batch.events) + len(batch.events) > MAX_JOINED_EVENTS
     ):
         return None
-    return event_pb2.Run(
-        stream=run.stream,
-        first_sequence=empty_run.first_sequence,
-        events=[*empty_run.events, *run.events],
-        signature=run.signature,
-        removed_hlc=run.removed_hlc,
+    return event_pb2.EventBatch(
+        stream=batch.stream,
+        first_sequence=empty_batch.first_sequence,
+        events=[*empty_batch.events, *batch.events],
+        signature=batch.signature,
+        removed_hlc=batch.removed_hlc,
     )
 
 
-def _with_runs(commit: event_pb2.Commit, runs: Iterable[event_pb2.Run | None]) -> event_pb2.Commit:
-    """Returns a copy of the commit with `runs`. The commit ID is dropped, as it is needed only while appending."""
+def _with_batches(commit: event_pb2.Commit, batches: Iterable[event_pb2.EventBatch | None]) -> event_pb2.Commit:
+    """Returns a copy of the commit with `batches`. The commit ID is dropped, as it is needed only while appending."""
     result = event_pb2.Commit(
         offset=commit.offset,
         time_ms=commit.time_ms,
         replica=commit.replica,
         fencing_token=commit.fencing_token,
-        runs=(run for run in runs if run is not None),
+        batches=(batch for batch in batches if batch is not None),
         quarantined=commit.quarantined,
         clock=commit.clock,
     )

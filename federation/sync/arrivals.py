@@ -1,7 +1,7 @@
 """Finds the events that arrived before a given time, for a revocation that voids everything since then.
 
 An event normally arrives with the commit that stores it. However, a restored or rebuilt controller stores old events
-again. Its parent therefore attaches its own arrival times to the events that it returns (`Run.arrivals`). An event's
+again. Its parent therefore attaches its own arrival times to the events that it returns (`Batch.arrivals`). An event's
 timestamp is no substitute, because a compromised writer can backdate it.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
-from federation.sync.fork_search import LogQuery, get_chain_hash, read_run
+from federation.sync.fork_search import LogQuery, get_chain_hash, read_batch
 from federation.writes.stream_revocation import Position, get_valid_positions
 
 
@@ -26,18 +26,18 @@ def find_positions_before(
 
 
 def _find_last_before(state: FederationState, stream: StreamId, time_ms: int) -> LogQuery[int]:
-    """Searches the runs that were stored since `time_ms` for the last event with an earlier arrival.
+    """Searches the batches that were stored since `time_ms` for the last event with an earlier arrival.
 
     Because of the hash chain, such an event proves that all preceding events existed at that time too.
     """
     index = state.streams[stream].index
     sequence = index.last_before(time_ms)
-    low, high = index.find_run(sequence + 1), len(index)
+    low, high = index.find_batch(sequence + 1), len(index)
     while low < high:
         middle = (low + high) // 2
-        run = yield from read_run(index, stream, index.last_sequence(middle))
-        if earlier := [each.last_sequence for each in run.arrivals if each.time_ms < time_ms]:
-            sequence, low = max(sequence, min(max(earlier), run.signature.sequence)), middle + 1
+        batch = yield from read_batch(index, stream, index.last_sequence(middle))
+        if earlier := [each.last_sequence for each in batch.arrivals if each.time_ms < time_ms]:
+            sequence, low = max(sequence, min(max(earlier), batch.signature.sequence)), middle + 1
         else:
             high = middle
     return sequence

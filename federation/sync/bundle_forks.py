@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from federation.events.chain import hash_run_prefix, is_same_history, matches_signature
+from federation.events.chain import hash_batch_prefix, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
@@ -30,7 +30,7 @@ from federation.sync.fork_search import (
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.writes.receive import trim_run
+from federation.writes.receive import trim_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
 
@@ -40,33 +40,33 @@ MAX_FORK_BYTES = 8 * 1024 * 1024
 
 @dataclass(slots=True)
 class _StreamFork:
-    """The peer's fork of a stream: its event runs after `base`, the last position that both logs share."""
+    """The peer's fork of a stream: its event batches after `base`, the last position that both logs share."""
 
     base: PeerPosition
-    runs: list[event_pb2.Run] = field(default_factory=list)
+    batches: list[event_pb2.EventBatch] = field(default_factory=list)
     size_bytes: int = 0
 
     def find_index(self, sequence: int) -> int:
-        return bisect_left(self.runs, sequence, key=lambda run: run.signature.sequence)
+        return bisect_left(self.batches, sequence, key=lambda batch: batch.signature.sequence)
 
     def contains(self, point: sync_pb2.StreamPosition) -> bool:
         if point.sequence <= self.base.sequence:
             return True
         index = self.find_index(point.sequence)
-        if index == len(self.runs):
+        if index == len(self.batches):
             return False
-        run = self.runs[index]
-        if point.sequence == run.signature.sequence:
-            return is_same_history(run.signature.chain_hash, point.chain_hash)
-        previous_hash = self.runs[index - 1].signature.chain_hash if index else self.base.chain_hash
-        events = run.events[: point.sequence - run.first_sequence + 1]
-        return is_same_history(hash_run_prefix(previous_hash, events, run.signature), point.chain_hash)
+        batch = self.batches[index]
+        if point.sequence == batch.signature.sequence:
+            return is_same_history(batch.signature.chain_hash, point.chain_hash)
+        previous_hash = self.batches[index - 1].signature.chain_hash if index else self.base.chain_hash
+        events = batch.events[: point.sequence - batch.first_sequence + 1]
+        return is_same_history(hash_batch_prefix(previous_hash, events, batch.signature), point.chain_hash)
 
 
 class BundleForkDetector:
     """Compares one volume of a peer's bundle with the local log.
 
-    Call `start`, then `add_run` for every run, and finally `compare`.
+    Call `start`, then `add_batch` for every batch, and finally `compare`.
     """
 
     def __init__(self, scope: LinkScope, incarnation: str) -> None:
@@ -126,7 +126,7 @@ class BundleForkDetector:
         return controller == self._state.controller and incarnation >= self._incarnation
 
     def record_mismatch(self, stream: StreamId) -> None:
-        """Records that a run of the volume contradicts the local copy of its stream."""
+        """Records that a batch of the volume contradicts the local copy of its stream."""
         self._mismatched.add(stream)
         self._contradicts_parent |= stream in self._awaiting_revocation
 
@@ -158,45 +158,46 @@ class BundleForkDetector:
         """The forked streams that the peer must repair before its bundle can be imported."""
         return sorted(self._mismatched - self.skipped)
 
-    def add_run(self, run: event_pb2.Run) -> LogQuery[None]:
-        """Processes the next run of the volume."""
-        state, stream = self._state, stream_from_message(run.stream)
+    def add_batch(self, batch: event_pb2.EventBatch) -> LogQuery[None]:
+        """Processes the next batch of the volume."""
+        state, stream = self._state, stream_from_message(batch.stream)
         if stream not in self._heads:
             return
         if stream not in self._versions:
-            previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
+            previous_hash = yield from get_chain_hash(state, stream, batch.first_sequence - 1)
             self._versions[stream] = None
             if (
                 previous_hash
-                and matches_signature(previous_hash, run)
-                and (yield from _is_run_end(state, stream, run.first_sequence - 1))
+                and matches_signature(previous_hash, batch)
+                and (yield from _is_batch_end(state, stream, batch.first_sequence - 1))
             ):
-                self._versions[stream] = _StreamFork(PeerPosition(stream, run.first_sequence - 1, previous_hash))
+                self._versions[stream] = _StreamFork(PeerPosition(stream, batch.first_sequence - 1, previous_hash))
         fork = self._versions[stream]
         if fork is None or fork.size_bytes >= MAX_FORK_BYTES:
             return
-        if fork.runs and self._peer_is_parent and fork.base.sequence >= state.received(stream):
+        if fork.batches and self._peer_is_parent and fork.base.sequence >= state.received(stream):
             return  # The parent is only ahead, so there is nothing to repair.
-        end = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
+        end = PeerPosition(stream, batch.signature.sequence, batch.signature.chain_hash)
         is_common = yield from has_position(state, end)
-        # A stream can be truncated only where a run ends in this log.
-        if is_common and (yield from _is_run_end(state, stream, end.sequence)):
+        # A stream can be truncated only where a batch ends in this log.
+        if is_common and (yield from _is_batch_end(state, stream, end.sequence)):
             self._versions[stream] = _StreamFork(end)
             return
-        fork.runs.append(run)
-        # Common events must not fill the buffer before the fork starts. They all belong to one local run, which limits
-        # their number. If that run is pruned, only a trusted signature shows that the peer has not inflated them.
-        if not (is_common and state.limit(stream) is None and state.keys.is_signature_valid(stream, run.signature)):
-            fork.size_bytes += run.ByteSize()
+        fork.batches.append(batch)
+        # Common events must not fill the buffer before the fork starts. They all belong to one local batch, which
+        # limits their number. If that batch is pruned, only a trusted signature shows that the peer has not inflated
+        # them.
+        if not (is_common and state.limit(stream) is None and state.keys.is_signature_valid(stream, batch.signature)):
+            fork.size_bytes += batch.ByteSize()
 
-    def compare(self, wall_ms: int = 0) -> Generator[int | event_pb2.Run, Any, ForkResult]:
+    def compare(self, wall_ms: int = 0) -> Generator[int | event_pb2.EventBatch, Any, ForkResult]:
         """Finds the forks between the bundle and the local log, and decides which side must truncate.
 
         `wall_ms` is passed to `fork_search.compare`. Raises `PeerError` if the peer's events cannot be verified.
         """
-        forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.runs}
+        forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.batches}
         ends = [
-            PeerPosition(stream, fork.runs[-1].signature.sequence, fork.runs[-1].signature.chain_hash)
+            PeerPosition(stream, fork.batches[-1].signature.sequence, fork.batches[-1].signature.chain_hash)
             for stream, fork in forks.items()
         ]
         search = compare(
@@ -208,8 +209,8 @@ class BundleForkDetector:
                 request = search.send(reply)
                 if isinstance(request, sync_pb2.FindFork):
                     reply = _answer_find_fork(forks, request)
-                elif isinstance(request, sync_pb2.ShowRun):
-                    reply = _answer_show_run(forks, request)
+                elif isinstance(request, sync_pb2.ShowBatch):
+                    reply = _answer_show_batch(forks, request)
                 else:
                     reply = yield request
         except StopIteration as done:
@@ -259,7 +260,7 @@ class BundleForkDetector:
         self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last_sequence)
 
 
-def _is_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bool]:
+def _is_batch_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bool]:
     return (yield from read_signature(state, stream, sequence)).sequence == sequence
 
 
@@ -272,14 +273,14 @@ def _answer_find_fork(forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFo
             common_sequences = (point.sequence for point in entry.points if fork.contains(point))
             response.streams.add(stream=entry.stream, sequence=max(common_sequences, default=0))
         else:
-            response.signatures.append(fork.runs[-1].signature)
+            response.signatures.append(fork.batches[-1].signature)
     return response
 
 
-def _answer_show_run(forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun) -> sync_pb2.RunShown:
-    """Returns the requested event run from the peer's bundle."""
+def _answer_show_batch(forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowBatch) -> sync_pb2.BatchShown:
+    """Returns the requested event batch from the peer's bundle."""
     fork, after_sequence = forks[stream_from_message(query.after.stream)], query.after.sequence
-    return sync_pb2.RunShown(run=trim_run(fork.runs[fork.find_index(after_sequence + 1)], after_sequence))
+    return sync_pb2.BatchShown(batch=trim_batch(fork.batches[fork.find_index(after_sequence + 1)], after_sequence))
 
 
 def plan_bundle_truncations(

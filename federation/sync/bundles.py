@@ -19,15 +19,15 @@ from federation.state.state import FederationState
 from federation.sync.fork_search import get_revoked_end
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
-from federation.writes.receive import StreamHead, trim_run, validate_run
-from federation.writes.run_verification import RunVerification, try_decode_run
+from federation.writes.batch_verification import BatchVerification, try_decode_batch
+from federation.writes.receive import StreamHead, trim_batch, validate_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 
 class BundleSelection:
     """Selects a bundle's events: those in streams that match `is_selected` and that the peer does not have.
 
-    The caller performs the requested log reads until `next_read` returns None. Runs are produced in log order.
+    The caller performs the requested log reads until `next_read` returns None. Batches are produced in log order.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class BundleSelection:
         """Adds the commits that a log read returned."""
         self._outbox.add_commits(read_request, [commit for commit in commits if commit.offset < self._end_offset])
 
-    def runs(self) -> Iterator[event_pb2.Run]:
-        """Removes and yields the runs that are ready to be written."""
-        return self._outbox.ready_runs()
+    def batches(self) -> Iterator[event_pb2.EventBatch]:
+        """Removes and yields the batches that are ready to be written."""
+        return self._outbox.ready_batches()
 
 
 def stream_positions(state: FederationState, is_selected: Callable[[StreamId], bool]) -> list[sync_pb2.StreamPosition]:
@@ -90,12 +90,12 @@ def stream_positions(state: FederationState, is_selected: Callable[[StreamId], b
     ]
 
 
-class RunStatus(enum.Enum):
-    """How a run in a bundle relates to the local log."""
+class BatchStatus(enum.Enum):
+    """How a batch in a bundle relates to the local log."""
 
-    #: The run continues the local stream with new events.
+    #: The batch continues the local stream with new events.
     NEW = "NEW"
-    #: The log already has all the run's events.
+    #: The log already has all the batch's events.
     APPLIED = "ALREADY_APPLIED"
     #: Earlier events are missing.
     GAP = "GAP"
@@ -103,7 +103,7 @@ class RunStatus(enum.Enum):
     ROLLBACK = "ROLLBACK"
     #: The signing key is known, but the signature is invalid.
     FORGED = "BATCH_SIGNATURE_INVALID"
-    #: The run's domain lost an ID collision. Only the collision is recorded (see `federation.sync.name_claims`).
+    #: The batch's domain lost an ID collision. Only the collision is recorded (see `federation.sync.name_claims`).
     DECLINED = "DECLINED"
     #: The peer may not send this stream.
     OUT_OF_SCOPE = "OUT_OF_SCOPE"
@@ -118,10 +118,10 @@ class MissingRange(NamedTuple):
 
 
 class BundleChecker:
-    """Checks the runs in a bundle file against the local log before any of them is imported.
+    """Checks the batches in a bundle file against the local log before any of them is imported.
 
-    The bundle reader (`souverix.formats.bundle.reader`) has already verified the hash chain between runs. This class
-    verifies that the first new run of each stream connects to the local log.
+    The bundle reader (`souverix.formats.bundle.reader`) has already verified the hash chain between batches. This class
+    verifies that the first new batch of each stream connects to the local log.
     """
 
     def __init__(self, scope: LinkScope) -> None:
@@ -135,41 +135,41 @@ class BundleChecker:
         self.has_new_collision = False
         self._state = scope.state
         self._scope = scope
-        #: For each stream with new runs, the position after the last run checked.
+        #: For each stream with new batches, the position after the last batch checked.
         self._heads: dict[StreamId, StreamHead] = {}
-        #: For each stream with new runs, the position in the local log.
+        #: For each stream with new batches, the position in the local log.
         self._local_heads: dict[StreamId, StreamHead] = {}
         #: Each public key as of its first use in the bundle, or None if it was unknown. Used to verify signatures.
         self._keys: dict[tuple[str, str], bytes | None] = {}
 
-    def classify(self, run: event_pb2.Run) -> RunStatus:
-        """Classifies the bundle's next run. Raises `InvalidWrite` if the run is malformed."""
-        stream = stream_from_message(run.stream)
-        validate_run(stream, run)
+    def classify(self, batch: event_pb2.EventBatch) -> BatchStatus:
+        """Classifies the bundle's next batch. Raises `InvalidWrite` if the batch is malformed."""
+        stream = stream_from_message(batch.stream)
+        validate_batch(stream, batch)
         if self._scope.is_forbidden(stream):
-            return RunStatus.OUT_OF_SCOPE
+            return BatchStatus.OUT_OF_SCOPE
         if not self._scope.is_unambiguous(stream.domain):
-            self.declined_events += len(run.events)
+            self.declined_events += len(batch.events)
             self.has_new_collision |= not is_declined(self._state, self._scope.child_domain, stream.domain)
-            return RunStatus.DECLINED
+            return BatchStatus.DECLINED
         bundle_head = self._heads.get(stream)
         received_sequence, chain_hash = bundle_head or (self._state.received(stream), self._state.chain_hash(stream))
-        if run.signature.sequence <= received_sequence:
-            matches_log = run.signature.sequence < received_sequence or run.signature.chain_hash == chain_hash
-            return RunStatus.APPLIED if matches_log else RunStatus.ROLLBACK
-        if run.first_sequence > received_sequence + 1:
-            self.missing.setdefault(stream, MissingRange(stream, received_sequence + 1, run.first_sequence - 1))
-            self.events_after_gaps += len(run.events)
-            return RunStatus.GAP
+        if batch.signature.sequence <= received_sequence:
+            matches_log = batch.signature.sequence < received_sequence or batch.signature.chain_hash == chain_hash
+            return BatchStatus.APPLIED if matches_log else BatchStatus.ROLLBACK
+        if batch.first_sequence > received_sequence + 1:
+            self.missing.setdefault(stream, MissingRange(stream, received_sequence + 1, batch.first_sequence - 1))
+            self.events_after_gaps += len(batch.events)
+            return BatchStatus.GAP
         if bundle_head is None:
-            if not matches_signature(chain_hash, trim_run(run, received_sequence)):
-                return RunStatus.ROLLBACK
+            if not matches_signature(chain_hash, trim_batch(batch, received_sequence)):
+                return BatchStatus.ROLLBACK
             self._local_heads[stream] = StreamHead(received_sequence, chain_hash)
-        if not self._signature_may_be_valid(stream, run.signature):
-            return RunStatus.FORGED
-        self._heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
-        self.new_events += run.signature.sequence - received_sequence
-        return RunStatus.NEW
+        if not self._signature_may_be_valid(stream, batch.signature):
+            return BatchStatus.FORGED
+        self._heads[stream] = StreamHead(batch.signature.sequence, batch.signature.chain_hash)
+        self.new_events += batch.signature.sequence - received_sequence
+        return BatchStatus.NEW
 
     def _signature_may_be_valid(self, stream: StreamId, signature: event_pb2.BatchSignature) -> bool:
         """Returns False only if the signing key is known and the signature is invalid."""
@@ -179,44 +179,44 @@ class BundleChecker:
         return self._keys[name] is None or keys.is_signature_valid(stream, signature)
 
     def second_pass(self) -> SecondPassVerifier:
-        """Returns a verifier that reuses these results for the import pass. Call it only if all runs passed."""
+        """Returns a verifier that reuses these results for the import pass. Call it only if all batches passed."""
         return SecondPassVerifier(self._state, dict(self._local_heads), self._keys)
 
 
 @dataclass(slots=True)
 class SecondPassVerifier:
-    """Verifies a bundle's runs during the import pass, skipping the hashes and signatures already checked.
+    """Verifies a bundle's batches during the import pass, skipping the hashes and signatures already checked.
 
-    The runs must be byte-for-byte identical to those that `BundleChecker` saw.
+    The batches must be byte-for-byte identical to those that `BundleChecker` saw.
     """
 
     state: FederationState
-    #: The position of each stream with new runs. It starts at the local log's position and advances with each run.
+    #: The position of each stream with new batches. It starts at the local log's position and advances with each batch.
     heads: dict[StreamId, StreamHead]
     #: The public keys that verified the signatures in the first pass.
     verified_keys: Mapping[tuple[str, str], bytes | None]
 
-    def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
-        """Verifies the next event run, reusing the first pass's results. Returns None if the run overlaps the local
+    def verify_batch(self, batch: event_pb2.EventBatch) -> BatchVerification | None:
+        """Verifies the next event batch, reusing the first pass's results. Returns None if the batch overlaps the local
         log.
         """
-        stream = stream_from_message(run.stream)
+        stream = stream_from_message(batch.stream)
         head = self.heads.get(stream)
-        if head is None or run.signature.sequence <= head.received:
+        if head is None or batch.signature.sequence <= head.received:
             return None
-        self.heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
+        self.heads[stream] = StreamHead(batch.signature.sequence, batch.signature.chain_hash)
         received_sequence, previous_hash = head
-        if run.first_sequence != received_sequence + 1:
+        if batch.first_sequence != received_sequence + 1:
             return None
-        keys, name = self.state.keys, (stream.origin.controller, run.signature.key_id)
+        keys, name = self.state.keys, (stream.origin.controller, batch.signature.key_id)
         public_key = keys.public_key(*name)
         was_verified = public_key is not None and self.verified_keys.get(name) == public_key
-        return RunVerification(
-            run,
+        return BatchVerification(
+            batch,
             previous_hash,
             is_chain_valid=True,
-            is_signature_valid=was_verified or keys.is_signature_valid(stream, run.signature),
-            writes=try_decode_run(stream, run, run.events[:], self.state.decoder),
+            is_signature_valid=was_verified or keys.is_signature_valid(stream, batch.signature),
+            writes=try_decode_batch(stream, batch, batch.events[:], self.state.decoder),
         )
 
 

@@ -21,7 +21,7 @@ from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
 def find_suspect_positions(scope: LinkScope, verification: PeerVerification) -> set[PeerPosition]:
     """Returns the ends of the revoked streams that could explain why the parent has different values.
 
-    Before its revocation arrives, a thief can send forged events, followed by a collapsed run with the chain hash of
+    Before its revocation arrives, a thief can send forged events, followed by a collapsed batch with the chain hash of
     the genuine ones. The peers' positions are then equal, and only their states differ.
     """
     state = scope.state
@@ -60,7 +60,7 @@ class DivergenceTracker:
         #: the time. The comparison ignores positions that are signed with an unknown key.
         self._child_ahead_positions: dict[str, list[PeerPosition]] = {}
         self._key_counts: dict[str, int] = {}
-        #: True if runs were declined at a time when this controller could not record the ID collision.
+        #: True if batches were declined at a time when this controller could not record the ID collision.
         self._has_unrecorded_collision = False
         self._raised_end_count = scope.state.keys.raised_end_count
         self._scope = scope
@@ -101,7 +101,7 @@ class DivergenceTracker:
         return [*self.differing, *(position for position, end in self._peer_resolved_positions.values() if end)]
 
     def record_ingested(self, streams: Iterable[StreamId]) -> None:
-        """Checks the streams of newly ingested runs for ID collisions that were not recorded."""
+        """Checks the streams of newly ingested batches for ID collisions that were not recorded."""
         scope = self._scope
         self._has_unrecorded_collision |= any(
             scope.is_foreign(stream.domain) and not is_declined(self._state, scope.child_domain, stream.domain)
@@ -156,9 +156,10 @@ class DivergenceTracker:
         if self._raised_end_count == state.keys.raised_end_count:
             return False
         if any(
-            (run.reason, run.peer) == (KEY_SUPERSEDED, self._scope.peer) and run.last_sequence > state.received(stream)
-            for stream, runs in state.evidence.items()
-            for run in runs.values()
+            (batch.reason, batch.peer) == (KEY_SUPERSEDED, self._scope.peer)
+            and batch.last_sequence > state.received(stream)
+            for stream, batches in state.evidence.items()
+            for batch in batches.values()
         ):
             return True
         self._raised_end_count = state.keys.raised_end_count

@@ -21,9 +21,9 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Ingest:
-    """Propose the runs to the log, then call `SyncSession.on_ingested`."""
+    """Propose the batches to the log, then call `SyncSession.on_ingested`."""
 
-    runs: Sequence[event_pb2.Run]
+    batches: Sequence[event_pb2.EventBatch]
     size: int
 
 

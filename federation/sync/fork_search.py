@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import chain_start, hash_run_prefix, is_collapsed, is_same_history, matches_signature
+from federation.events.chain import chain_start, hash_batch_prefix, is_collapsed, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -42,7 +42,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
-from federation.writes.receive import can_vouch_for, is_above_writer, trim_run, validate_run
+from federation.writes.receive import can_vouch_for, is_above_writer, trim_batch, validate_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
 
@@ -51,11 +51,11 @@ T = TypeVar("T")
 #: A generator that yields log offsets and is sent the commits at those offsets.
 LogQuery = Generator[int, event_pb2.Commit, T]
 
-#: A generator that can also yield queries for the peer, and runs to store with `repair.adopt`. For a run, it is sent
-#: the offset of the commit that stored it.
+#: A generator that can also yield queries for the peer, and batches to store with `repair.adopt`. For a batch, it is
+#: sent the offset of the commit that stored it.
 PeerQuery = Generator[
-    int | sync_pb2.FindFork | sync_pb2.ShowRun | event_pb2.Run,
-    event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.RunShown | int,
+    int | sync_pb2.FindFork | sync_pb2.ShowBatch | event_pb2.EventBatch,
+    event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.BatchShown | int,
     T,
 ]
 
@@ -98,10 +98,10 @@ class ForkResult:
 
 @dataclass(slots=True)
 class _SearchRange:
-    """The range of run indexes that contains a fork.
+    """The range of batch indexes that contains a fork.
 
-    `common` is the last run known to match the peer, or -1. `divergent` is the first run known not to match, or the
-    number of runs.
+    `common` is the last batch known to match the peer, or -1. `divergent` is the first batch known not to match, or the
+    number of batches.
     """
 
     stream: StreamId
@@ -109,7 +109,7 @@ class _SearchRange:
     divergent: int
 
     def points(self) -> list[int]:
-        """Returns evenly spaced run indexes to probe, ending with the last run in the range."""
+        """Returns evenly spaced batch indexes to probe, ending with the last batch in the range."""
         unknown_count = self.divergent - self.common - 1
         count = min(unknown_count, POINTS_PER_QUERY)
         return [self.common + unknown_count * n // count for n in range(1, count + 1)]
@@ -118,7 +118,7 @@ class _SearchRange:
 def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
 
-    Returns None if the event is not in the log. Inside a collapsed run, only the writer epoch of the result is known.
+    Returns None if the event is not in the log. Inside a collapsed batch, only the writer epoch of the result is known.
     """
     if sequence == 0:
         return chain_start(stream)
@@ -127,12 +127,12 @@ def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> L
         return None
     if sequence == stream_state.received:
         return stream_state.chain_hash
-    run = yield from read_run(stream_state.index, stream, sequence)
-    if run.signature.sequence == sequence:
-        return run.signature.chain_hash
-    events = run.events[: sequence - run.first_sequence + 1]
-    previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
-    return previous_hash and hash_run_prefix(previous_hash, events, run.signature)
+    batch = yield from read_batch(stream_state.index, stream, sequence)
+    if batch.signature.sequence == sequence:
+        return batch.signature.chain_hash
+    events = batch.events[: sequence - batch.first_sequence + 1]
+    previous_hash = yield from get_chain_hash(state, stream, batch.first_sequence - 1)
+    return previous_hash and hash_batch_prefix(previous_hash, events, batch.signature)
 
 
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
@@ -166,13 +166,13 @@ def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQue
     return response
 
 
-def answer_show_run(state: FederationState, query: sync_pb2.ShowRun) -> LogQuery[sync_pb2.RunShown]:
-    """Returns the event run that follows the requested position. Raises the errors of `answer_find_fork`."""
+def answer_show_batch(state: FederationState, query: sync_pb2.ShowBatch) -> LogQuery[sync_pb2.BatchShown]:
+    """Returns the event batch that follows the requested position. Raises the errors of `answer_find_fork`."""
     stream, after_sequence = _parse_queried_stream(query.after.stream), query.after.sequence
     if after_sequence >= state.received(stream):
-        return sync_pb2.RunShown()
-    run = yield from read_run(state.streams[stream].index, stream, after_sequence + 1)
-    return sync_pb2.RunShown(run=trim_run(run, after_sequence))
+        return sync_pb2.BatchShown()
+    batch = yield from read_batch(state.streams[stream].index, stream, after_sequence + 1)
+    return sync_pb2.BatchShown(batch=trim_batch(batch, after_sequence))
 
 
 def _parse_queried_stream(message: stream_pb2.StreamId) -> StreamId:
@@ -197,24 +197,27 @@ def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> 
 def read_signature(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.BatchSignature]:
     """Returns the last stored signature at or before event `sequence`, or an empty signature if there is none.
 
-    The index may list more runs than the log has, because pruning joins runs.
+    The index may list more batches than the log has, because pruning joins batches.
     """
     while sequence:
-        run = yield from read_run(state.streams[stream].index, stream, sequence)
-        if run.signature.sequence == sequence:
-            return run.signature
-        sequence = run.first_sequence - 1
+        batch = yield from read_batch(state.streams[stream].index, stream, sequence)
+        if batch.signature.sequence == sequence:
+            return batch.signature
+        sequence = batch.first_sequence - 1
     return event_pb2.BatchSignature()
 
 
-def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
-    """Reads the run that contains an event. Pruning may have moved it to a later commit than the indexed one."""
+def read_batch(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.EventBatch]:
+    """Reads the batch that contains an event. Pruning may have moved it to a later commit than the indexed one."""
     offset = index.require_offset(sequence)
     while True:
         commit = yield offset
-        for run in commit.runs:
-            if run.first_sequence <= sequence <= run.signature.sequence and stream_from_message(run.stream) == stream:
-                return run
+        for batch in commit.batches:
+            if (
+                batch.first_sequence <= sequence <= batch.signature.sequence
+                and stream_from_message(batch.stream) == stream
+            ):
+                return batch
         offset += 1
 
 
@@ -337,7 +340,7 @@ def compare(
         if peer_is_parent:
             if is_fork:
                 index = state.streams[stream].index
-                end = min(sequence, index.last_sequence(index.find_run(last_sequence + 1)))
+                end = min(sequence, index.last_sequence(index.find_batch(last_sequence + 1)))
                 to_adopt.append((stream, last_sequence, end))
             continue
         if position in old_keys and (is_fork or _is_key_superseded(state, position, old_keys[position])):
@@ -408,14 +411,14 @@ def _compare_revoked(
 
 
 def _has_hidden_fork(state: FederationState, stream: StreamId, end: int) -> PeerQuery[bool]:
-    """Returns whether the peer has a different chain hash before any collapsed run among the first `end` events."""
+    """Returns whether the peer has a different chain hash before any collapsed batch among the first `end` events."""
     query, previous = sync_pb2.FindFork(), event_pb2.BatchSignature()
     while previous.sequence < end:
-        run = yield from read_run(state.streams[stream].index, stream, previous.sequence + 1)
-        if previous.sequence and is_collapsed(run):
-            points = query.streams.add(stream=run.stream).points
+        batch = yield from read_batch(state.streams[stream].index, stream, previous.sequence + 1)
+        if previous.sequence and is_collapsed(batch):
+            points = query.streams.add(stream=batch.stream).points
             points.add(sequence=previous.sequence, chain_hash=previous.chain_hash)
-        previous = run.signature
+        previous = batch.signature
         if len(query.streams) == STREAMS_PER_QUERY or (query.streams and previous.sequence >= end):
             if not all(common.sequence for common in (yield from _probe(query))):
                 return True
@@ -445,39 +448,39 @@ def _fetch_revoked(
     """
     chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
-        run = yield from _fetch_run_after(stream, after)
-        is_key_known = state.keys.has_key(stream.origin.controller, run.signature.key_id)
+        batch = yield from _fetch_batch_after(stream, after)
+        is_key_known = state.keys.has_key(stream.origin.controller, batch.signature.key_id)
         if (
-            (is_collapsed(run) and not can_vouch_for(peer, stream, state))
-            or not _is_continuation(run, stream, after, chain_hash)
-            or (is_key_known and not state.keys.is_signature_valid(stream, run.signature))
+            (is_collapsed(batch) and not can_vouch_for(peer, stream, state))
+            or not _is_continuation(batch, stream, after, chain_hash)
+            or (is_key_known and not state.keys.is_signature_valid(stream, batch.signature))
         ):
             return False
-        validate_run(stream, run)
+        validate_batch(stream, batch)
         if adopt_into is not None:
-            offset = yield run
+            offset = yield batch
             if not isinstance(offset, int):
                 return False
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
-        if run.signature.sequence > revoked_end.last:
-            chain_hash = hash_run_prefix(chain_hash, run.events[: revoked_end.last - after], run.signature)
+        if batch.signature.sequence > revoked_end.last:
+            chain_hash = hash_batch_prefix(chain_hash, batch.events[: revoked_end.last - after], batch.signature)
             return is_same_history(chain_hash, revoked_end.chain_hash)
-        after, chain_hash = run.signature.sequence, run.signature.chain_hash
+        after, chain_hash = batch.signature.sequence, batch.signature.chain_hash
     return chain_hash == revoked_end.chain_hash
 
 
-def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run]:
+def _fetch_batch_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.EventBatch]:
     after = sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)
-    response = yield sync_pb2.ShowRun(after=after)
-    return response.run if isinstance(response, sync_pb2.RunShown) else event_pb2.Run()
+    response = yield sync_pb2.ShowBatch(after=after)
+    return response.batch if isinstance(response, sync_pb2.BatchShown) else event_pb2.EventBatch()
 
 
-def _is_continuation(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
+def _is_continuation(batch: event_pb2.EventBatch, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
     return (
-        run.stream == stream_to_message(stream)
-        and run.first_sequence == sequence + 1
-        and matches_signature(chain_hash, run)
+        batch.stream == stream_to_message(stream)
+        and batch.first_sequence == sequence + 1
+        and matches_signature(chain_hash, batch)
     )
 
 
@@ -502,24 +505,24 @@ def _adopt_peer_events(
 ) -> PeerQuery[int | None]:
     """Fetches and stores the peer's events for each (stream, last common sequence, end sequence) in `ranges`.
 
-    Fetching from a parent stops at the first run with an unknown key. Returns the offset of the first commit that
-    stored a run, or None if nothing was stored.
+    Fetching from a parent stops at the first batch with an unknown key. Returns the offset of the first commit that
+    stored a batch, or None if nothing was stored.
     """
     first_offset = None
     for stream, last_sequence, end_sequence in ranges:
         chain_hash = yield from get_chain_hash(state, stream, last_sequence)
         while last_sequence < end_sequence:
-            run = yield from _fetch_run_after(stream, last_sequence)
-            if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.signature.key_id):
+            batch = yield from _fetch_batch_after(stream, last_sequence)
+            if peer_is_parent and not state.keys.has_key(stream.origin.controller, batch.signature.key_id):
                 break
             if not (
-                _is_continuation(run, stream, last_sequence, chain_hash or b"")
-                and state.keys.is_signature_valid(stream, run.signature)
+                _is_continuation(batch, stream, last_sequence, chain_hash or b"")
+                and state.keys.is_signature_valid(stream, batch.signature)
             ):
                 raise PeerError(f"the peer did not return valid events after event {last_sequence} of {stream}")
-            offset = yield run
+            offset = yield batch
             first_offset = first_offset if first_offset is not None else offset
-            last_sequence, chain_hash = run.signature.sequence, run.signature.chain_hash
+            last_sequence, chain_hash = batch.signature.sequence, batch.signature.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
@@ -586,20 +589,20 @@ def plan_parent_truncations(
 def _find_forks(
     state: FederationState, streams: Sequence[StreamId]
 ) -> PeerQuery[dict[StreamId, event_pb2.BatchSignature]]:
-    """Returns the signature of each stream's last run that is shared with the peer."""
+    """Returns the signature of each stream's last batch that is shared with the peer."""
     forks: dict[StreamId, event_pb2.BatchSignature] = {}
     unresolved_ranges = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while unresolved_ranges:
-        batch = unresolved_ranges[:STREAMS_PER_QUERY]
+        queried_ranges = unresolved_ranges[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
-        for search_range in batch:
+        for search_range in queried_ranges:
             index = state.streams[search_range.stream].index
             points = query.streams.add(stream=stream_to_message(search_range.stream))
-            for run in search_range.points():
-                sequence = index.last_sequence(run)
+            for batch in search_range.points():
+                sequence = index.last_sequence(batch)
                 chain_hash = yield from get_chain_hash(state, search_range.stream, sequence)
                 points.points.add(sequence=sequence, chain_hash=chain_hash)
-        for search_range, position in zip(batch, (yield from _probe(query)), strict=True):
+        for search_range, position in zip(queried_ranges, (yield from _probe(query)), strict=True):
             _narrow(state, search_range, position.sequence)
             if search_range.divergent - search_range.common == 1:
                 index = state.streams[search_range.stream].index
@@ -612,8 +615,8 @@ def _find_forks(
 def _narrow(state: FederationState, search_range: _SearchRange, sequence: int) -> None:
     """Narrows the search range, given the last probed sequence number that matched on the peer."""
     index = state.streams[search_range.stream].index
-    for run in search_range.points():
-        if index.last_sequence(run) > sequence:
-            search_range.divergent = run
+    for batch in search_range.points():
+        if index.last_sequence(batch) > sequence:
+            search_range.divergent = batch
             return
-        search_range.common = run
+        search_range.common = batch

@@ -22,15 +22,15 @@ from federation.events.chain import chain_start, extend_chain
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
-from federation.sync.fork_search import LogQuery, read_run
+from federation.sync.fork_search import LogQuery, read_batch
 from federation.sync.name_claims import serves_other_domain
 from federation.sync.outbox import MAX_JOINED_BYTES
 from federation.writes.proposal import Proposal
-from federation.writes.receive import ReceiveResult, StreamHead, validate_run
+from federation.writes.receive import ReceiveResult, StreamHead, validate_batch
 from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 
-#: Size limits for a grant. It is usually one run of about 2 KiB, but sync may have joined later events to that run.
-MAX_GRANT_RUNS = 64
+#: Size limits for a grant. It is usually one batch of about 2 KiB, but sync may have joined later events to that batch.
+MAX_GRANT_BATCHES = 64
 MAX_GRANT_BYTES = MAX_JOINED_BYTES + 64 * 1024
 
 
@@ -47,7 +47,7 @@ class Grant:
     #: The newest signing key in the grant.
     key: records_pb2.KeyGrant
     #: The signed events, oldest first.
-    runs: Sequence[event_pb2.Run]
+    batches: Sequence[event_pb2.EventBatch]
     #: The child's highest incarnation that these events revoke, or empty.
     revoked_incarnation: str
 
@@ -71,7 +71,7 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
         *state.siblings(Key(domain, f"controllers/{state.controller}", KEY_GRANT)),
         *state.siblings(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)),
     )
-    # The first run of every stream is included, because one of them declares the domain.
+    # The first batch of every stream is included, because one of them declares the domain.
     end_sequences = {
         stream: max((write.sequence for write in current_writes if write.origin == stream.origin), default=1)
         for stream in state.streams
@@ -81,21 +81,23 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
     for stream, end_sequence in sorted(end_sequences.items()):
         last_sequence = 0
         while last_sequence < min(end_sequence, state.received(stream)):
-            run = yield from read_run(state.streams[stream].index, stream, last_sequence + 1)
-            grant.runs.append(run)
+            batch = yield from read_batch(state.streams[stream].index, stream, last_sequence + 1)
+            grant.batches.append(batch)
             if _is_too_large(grant):
-                del grant.runs[-1]
+                del grant.batches[-1]
                 return grant
-            last_sequence = run.signature.sequence
+            last_sequence = batch.signature.sequence
     return grant
 
 
 def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2.SignedGrant) -> Grant:
     """Verifies that this controller issued the membership grant to a child of `own_domain`. Raises `GrantRejected`."""
     if _is_too_large(signed_grant):
-        raise GrantRejected(f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes")
+        raise GrantRejected(
+            f"the membership grant exceeds {MAX_GRANT_BATCHES} event batches or {MAX_GRANT_BYTES} bytes"
+        )
     try:
-        writes = list(_verify_and_decode_runs(state, own_domain, signed_grant.runs))
+        writes = list(_verify_and_decode_batches(state, own_domain, signed_grant.batches))
     except InvalidWrite as error:
         raise GrantRejected("the membership grant is malformed") from error
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
@@ -105,7 +107,7 @@ def verify_grant(state: FederationState, own_domain: str, signed_grant: sync_pb2
     revoked_incarnation = max(
         (revocation.incarnation for revocation in revocations if not revocation.positions_only), default=""
     )
-    return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
+    return Grant(keys[-1], tuple(signed_grant.batches), revoked_incarnation)
 
 
 def find_grant_blocker(state: FederationState, grant: Grant) -> str:
@@ -118,7 +120,7 @@ def find_grant_blocker(state: FederationState, grant: Grant) -> str:
         return f"the signing key of {controller} was revoked"
     if _is_name_reused(state, grant):
         return f"the ID {domain} or {controller} now belongs to a different domain"
-    if all(_is_in_log(state, run) for run in grant.runs):
+    if all(_is_in_log(state, batch) for batch in grant.batches):
         return f"{state.controller} already has this grant"
     return ""
 
@@ -128,56 +130,58 @@ def lost_incarnation(state: FederationState, grant: Grant) -> str:
 
     The controller must start a later incarnation before it can `admit` the grant.
     """
-    return max((run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default="")
+    return max((batch.stream.incarnation for batch in grant.batches if not _is_in_log(state, batch)), default="")
 
 
 def admit(proposal: Proposal, grant: Grant) -> None:
     """Readmits a child by appending the events of its verified grant. Raises `GrantRejected` on failure."""
     if reason := find_grant_blocker(proposal.state, grant):
         raise GrantRejected(f"{grant.controller} cannot be admitted: {reason}")
-    for run in grant.runs:
-        if proposal.receive(grant.controller, run) not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE):
+    for batch in grant.batches:
+        if proposal.receive(grant.controller, batch) not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE):
             raise GrantRejected(f"the grant of {grant.controller} conflicts with the local event log")
     proposal.close()
 
 
 def _is_too_large(grant: sync_pb2.SignedGrant) -> bool:
-    return len(grant.runs) > MAX_GRANT_RUNS or grant.ByteSize() > MAX_GRANT_BYTES
+    return len(grant.batches) > MAX_GRANT_BATCHES or grant.ByteSize() > MAX_GRANT_BYTES
 
 
-def _verify_and_decode_runs(state: FederationState, own_domain: str, runs: Sequence[event_pb2.Run]) -> Iterator[Write]:
-    """Verifies and decodes runs, which must be gapless prefixes of this controller's control streams in a domain."""
+def _verify_and_decode_batches(
+    state: FederationState, own_domain: str, batches: Sequence[event_pb2.EventBatch]
+) -> Iterator[Write]:
+    """Verifies and decodes batches, which must be gapless prefixes of this controller's control streams in a domain."""
     heads: dict[StreamId, StreamHead] = {}
-    for run in runs:
-        stream = stream_from_message(run.stream)
-        validate_run(stream, run)
+    for batch in batches:
+        stream = stream_from_message(batch.stream)
+        validate_batch(stream, batch)
         head = heads.get(stream) or StreamHead(0, chain_start(stream))
-        first_sequence, last_sequence = head.received + 1, run.signature.sequence
+        first_sequence, last_sequence = head.received + 1, batch.signature.sequence
         if (
-            (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
+            (stream.domain, stream.lane) != (batches[0].stream.domain, Lane.CONTROL)
             or stream.origin.controller != state.controller
-            or run.first_sequence != first_sequence
-            or not state.keys.is_signature_valid(stream, run.signature)
-            or extend_chain(head.chain_hash, run.events) != run.signature.chain_hash
-            or state.keys.check_entitlement(stream, own_domain, last_sequence, run.signature.key_id, state.authority)
-            or state.keys.is_revoked(state.controller, own_domain, run.signature.key_id, state.authority)
+            or batch.first_sequence != first_sequence
+            or not state.keys.is_signature_valid(stream, batch.signature)
+            or extend_chain(head.chain_hash, batch.events) != batch.signature.chain_hash
+            or state.keys.check_entitlement(stream, own_domain, last_sequence, batch.signature.key_id, state.authority)
+            or state.keys.is_revoked(state.controller, own_domain, batch.signature.key_id, state.authority)
         ):
             raise GrantRejected(
                 f"the grant is not signed by a valid key of {state.controller}. If that key is revoked, or is still "
                 "unknown after recovery mode has ended, the child must join with a new token"
             )
-        heads[stream] = StreamHead(last_sequence, run.signature.chain_hash)
+        heads[stream] = StreamHead(last_sequence, batch.signature.chain_hash)
         # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
-        yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
+        yield from filter(None, state.decoder.decode_batch(stream, batch, batch.events[:]))
 
 
-def _is_in_log(state: FederationState, run: event_pb2.Run) -> bool:
-    return state.received(stream_from_message(run.stream)) >= run.signature.sequence
+def _is_in_log(state: FederationState, batch: event_pb2.EventBatch) -> bool:
+    return state.received(stream_from_message(batch.stream)) >= batch.signature.sequence
 
 
 def _is_name_reused(state: FederationState, grant: Grant) -> bool:
     """Returns whether the log has a different declaration of the grant's domain or controller."""
     is_known = grant.domain in state.authority.records
     return serves_other_domain(state, grant.controller, grant.domain) or (
-        is_known and not state.received(stream_from_message(grant.runs[0].stream))
+        is_known and not state.received(stream_from_message(grant.batches[0].stream))
     )

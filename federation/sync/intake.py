@@ -1,4 +1,4 @@
-"""The receiving side of a sync session: validates incoming runs and enforces a child's limits.
+"""The receiving side of a sync session: validates incoming batches and enforces a child's limits.
 
 Events that exceed a rate limit are dropped, and the child is told to wait. They are not acknowledged, so the child
 sends them again when the throttle is lifted. If a child ignores the throttle, the parent later detects a gap in the
@@ -21,7 +21,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 
 _KNOWN_CATEGORIES = frozenset(map(int, DataCategory))
 
-ArrivedRun = tuple[StreamId, event_pb2.Run]
+ArrivedBatch = tuple[StreamId, event_pb2.EventBatch]
 
 #: Maximum number of streams that a session tracks in addition to those in the log, so that a malicious peer cannot
 #: exhaust memory.
@@ -64,40 +64,40 @@ class ReplaySlot:
 
 
 class Inbox:
-    """Validates the event runs that the peer sends in one session."""
+    """Validates the event batches that the peer sends in one session."""
 
     def __init__(self, scope: LinkScope) -> None:
         self._scope = scope
         self._seen_streams: set[StreamId] = set()
 
-    def parse_runs(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
-        """Returns the runs in a frame, each with its stream ID.
+    def parse_batches(self, batches: sync_pb2.EventBatches) -> list[tuple[StreamId, event_pb2.EventBatch]]:
+        """Returns the batches in a frame, each with its stream ID.
 
         Raises:
             PeerError: If the peer sends a forbidden stream or too many streams.
             InvalidWrite: If a stream ID is malformed.
         """
         limit = len(self._scope.state.streams) + MAX_STREAMS
-        parsed_runs = [self._parse_run(run) for run in runs.runs]
-        self._seen_streams.update(stream for stream, _ in parsed_runs)
+        parsed_batches = [self._parse_batch(batch) for batch in batches.batches]
+        self._seen_streams.update(stream for stream, _ in parsed_batches)
         if len(self._seen_streams) > limit:
             raise PeerError(f"the peer sent too many distinct streams (limit {limit})")
-        return parsed_runs
+        return parsed_batches
 
-    def _parse_run(self, run: event_pb2.Run) -> tuple[StreamId, event_pb2.Run]:
-        stream = stream_from_message(run.stream)
+    def _parse_batch(self, batch: event_pb2.EventBatch) -> tuple[StreamId, event_pb2.EventBatch]:
+        stream = stream_from_message(batch.stream)
         if self._scope.is_forbidden(stream):
             raise PeerError(f"the peer is not allowed to send events for domain {stream.domain}")
-        # Copy the run, so that unknown fields from the peer do not reach the log.
-        sanitized_run = event_pb2.Run(
+        # Copy the batch, so that unknown fields from the peer do not reach the log.
+        sanitized_batch = event_pb2.EventBatch(
             stream=stream_to_message(stream),
-            first_sequence=run.first_sequence,
-            events=run.events[:],
-            signature=run.signature,
-            removed_hlc=run.removed_hlc,
-            arrivals=run.arrivals,
+            first_sequence=batch.first_sequence,
+            events=batch.events[:],
+            signature=batch.signature,
+            removed_hlc=batch.removed_hlc,
+            arrivals=batch.arrivals,
         )
-        return stream, sanitized_run
+        return stream, sanitized_batch
 
 
 class IntakeLimiter:
@@ -126,26 +126,26 @@ class IntakeLimiter:
         if self._get_budget is not None:
             self._budget = self._get_budget(controller)
 
-    def admit_runs(self, runs: Sequence[ArrivedRun], now_ms: int) -> list[ArrivedRun]:
-        """Returns the runs that are not throttled, and charges their new events against the limits.
+    def admit_batches(self, batches: Sequence[ArrivedBatch], now_ms: int) -> list[ArrivedBatch]:
+        """Returns the batches that are not throttled, and charges their new events against the limits.
 
         A single frame may overshoot a limit. Upstream events that the child is returning after a log rollback are
         always accepted.
         """
         if self._budget is None:
-            return list(runs)
+            return list(batches)
         throttled_categories = {throttle.data for throttle in self._budget.throttles(now_ms)}
-        accepted_runs = []
-        for stream, run in runs:
+        accepted_batches = []
+        for stream, batch in batches:
             if self._scope.is_from_downstream(stream):
                 category = CATEGORY_BY_LANE[stream.lane]
                 if category in throttled_categories:
                     continue
-                new_events = run.events[max(0, self._state.received(stream) + 1 - run.first_sequence) :]
-                # Do not count the empty placeholders of collapsed runs.
+                new_events = batch.events[max(0, self._state.received(stream) + 1 - batch.first_sequence) :]
+                # Do not count the empty placeholders of collapsed batches.
                 self._budget.charge(category, len(new_events) - new_events.count(b""), sum(map(len, new_events)))
-            accepted_runs.append((stream, run))
-        return accepted_runs
+            accepted_batches.append((stream, batch))
+        return accepted_batches
 
     def build_credit_frame(self, size_bytes: int, now_ms: int) -> sync_pb2.Frame:
         """Builds a frame that returns `size_bytes` bytes of credit and lists the active throttles."""

@@ -42,10 +42,10 @@ class LinkScope:
     peer_role: PeerRole
     peer: str = ""
     peer_domain: str = ""
-    #: The domains whose runs this session or import has declined because of a collision record. They stay declined if
-    #: the record expires, because the peer must first send their declarations again.
+    #: The domains whose batches this session or import has declined because of a collision record. They stay declined
+    #: if the record expires, because the peer must first send their declarations again.
     declined_domains: set[str] = field(default_factory=set)
-    #: The streams that this session or import declines, because their collapsed runs must wait for a recovery.
+    #: The streams that this session or import declines, because their collapsed batches must wait for a recovery.
     postponed_streams: set[StreamId] = field(default_factory=set)
 
     @property
@@ -70,7 +70,7 @@ class LinkScope:
         return self.child_domain in self.table.retired
 
     def get_upstream_writers(self) -> set[str]:
-        """Returns this controller and its known ancestors, whose runs can have to wait for their signing keys."""
+        """Returns this controller and its known ancestors, whose batches can have to wait for their signing keys."""
         writers = {self.own_controller, *self.table.controllers_on_path(self.own_domain)}
         return writers | {self.peer} if self.peer_role is PeerRole.PARENT else writers
 

@@ -1,7 +1,7 @@
-"""Detects domain and controller ID collisions in a peer's runs, and declines the later claim.
+"""Detects domain and controller ID collisions in a peer's batches, and declines the later claim.
 
 The claim that reaches the nearest common ancestor first wins. Timestamps are not used, because the writer controls
-them. The check happens before a run is stored, so each ID has only one meaning in a log. See
+them. The check happens before a batch is stored, so each ID has only one meaning in a log. See
 `federation.state.name_collisions` for the resulting records.
 """
 
@@ -20,54 +20,54 @@ from federation.state.restores import is_catching_up_with_parent
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
+from federation.writes.batch_verification import BatchVerification, try_decode_batch
 from federation.writes.proposal import Proposal
-from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult, is_signed_by_revoked_key
-from federation.writes.run_verification import RunVerification, try_decode_run
+from federation.writes.receive import MAX_BATCH_BYTES, ReceiveResult, is_signed_by_revoked_key
 from souverix.internal.v1 import event_pb2, records_pb2
 
 #: Aspects that assign a controller to a domain.
 _CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
-#: Quarantine reason: the run gives a domain that already has a controller the controller ID of another domain.
+#: Quarantine reason: the batch gives a domain that already has a controller the controller ID of another domain.
 CONTROLLER_ID_IN_USE = "CONTROLLER_ID_IN_USE"
 
 
 def receive_on_link(
-    proposal: Proposal, scope: LinkScope, run: event_pb2.Run, verification: RunVerification | None = None
+    proposal: Proposal, scope: LinkScope, batch: event_pb2.EventBatch, verification: BatchVerification | None = None
 ) -> ReceiveResult:
-    """Checks a run from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
+    """Checks a batch from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
 
-    The run is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired. A
-    child's collapsed runs are also declined until this controller has recovered from a restore.
+    The batch is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired. A
+    child's collapsed batches are also declined until this controller has recovered from a restore.
 
     Args:
-        proposal: Receives the run, or the record of a newly detected collision.
-        scope: The link on which the run arrived.
-        run: The received run.
-        verification: An earlier verification of the run, which is reused if it still applies.
+        proposal: Receives the batch, or the record of a newly detected collision.
+        scope: The link on which the batch arrived.
+        batch: The received batch.
+        verification: An earlier verification of the batch, which is reused if it still applies.
     """
-    stream, state = stream_from_message(run.stream), proposal.state
+    stream, state = stream_from_message(batch.stream), proposal.state
     if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
         return ReceiveResult.DECLINED
-    if run.arrivals and (scope.peer_role is PeerRole.CHILD or run.ByteSize() > MAX_RUN_BYTES):
+    if batch.arrivals and (scope.peer_role is PeerRole.CHILD or batch.ByteSize() > MAX_BATCH_BYTES):
         # A compromised child could backdate its events to protect them from a revocation.
-        run.ClearField("arrivals")
-    if _is_unverifiable_return(scope, stream, run):
+        batch.ClearField("arrivals")
+    if _is_unverifiable_return(scope, stream, batch):
         return ReceiveResult.KEY_AWAITED
-    if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, run):
+    if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, batch):
         scope.postponed_streams.add(stream)
         return ReceiveResult.DECLINED
     peer_is_parent = scope.peer_role is PeerRole.PARENT
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
-        return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
+        return proposal.receive(scope.peer, batch, verification, peer_is_parent=peer_is_parent)
     if _has_collision_record(proposal, scope, stream.domain):
         scope.declined_domains.add(stream.domain)
         return ReceiveResult.DECLINED
-    claims = _extract_claims(state, stream, run, verification)
+    claims = _extract_claims(state, stream, batch, verification)
     collision = _find_collision(proposal, scope, stream, claims)
     if collision is not None and collision.controller and _has_controller(state, stream.domain):
         # A collision record would let a stolen region disconnect its zones.
-        proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
+        proposal.store_evidence(scope.peer, batch, CONTROLLER_ID_IN_USE)
         return ReceiveResult.QUARANTINED
     if collision is not None and state.authority.get_path(scope.child_domain) and not proposal.signing_blocked:
         collision.time.FromMilliseconds(proposal.wall_ms)
@@ -86,36 +86,36 @@ def receive_on_link(
     if claims:
         # Apply these claims before checking those of any other peer.
         proposal.close()
-    return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
+    return proposal.receive(scope.peer, batch, verification, peer_is_parent=peer_is_parent)
 
 
-def _must_await_recovery(proposal: Proposal, scope: LinkScope, stream: StreamId, run: event_pb2.Run) -> bool:
-    """Returns whether a child is extending a downstream writer's stream with a collapsed run during a recovery.
+def _must_await_recovery(proposal: Proposal, scope: LinkScope, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
+    """Returns whether a child is extending a downstream writer's stream with a collapsed batch during a recovery.
 
-    The restore may have lost the writer's revocation. A collapsed run could connect forged events to the chain hash of
-    the genuine ones, which the parent would then never return.
+    The restore may have lost the writer's revocation. A collapsed batch could connect forged events to the chain hash
+    of the genuine ones, which the parent would then never return.
     """
     return (
         scope.peer_role is PeerRole.CHILD
-        # The receiver trims the events that it has, so the rest of the run need not be collapsed.
-        and run.events[-1:] == [PRUNED_EVENT]
-        and run.signature.sequence > proposal.stream_head(stream).received
+        # The receiver trims the events that it has, so the rest of the batch need not be collapsed.
+        and batch.events[-1:] == [PRUNED_EVENT]
+        and batch.signature.sequence > proposal.stream_head(stream).received
         and scope.is_from_downstream(stream)
         and is_catching_up_with_parent(proposal.state, proposal.identity)
     )
 
 
-def _is_unverifiable_return(scope: LinkScope, stream: StreamId, run: event_pb2.Run) -> bool:
+def _is_unverifiable_return(scope: LinkScope, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
     """Returns whether a child that has no key grant is returning an ancestor's events under an unknown key.
 
-    A forged run would take the place of the genuine events. `Proposal.receive` knows children only by their grants.
+    A forged batch would take the place of the genuine events. `Proposal.receive` knows children only by their grants.
     """
     keys, writer = scope.state.keys, stream.origin.controller
     return (
         scope.peer_role is PeerRole.CHILD
         and not keys.list_granted_domains(scope.peer)
         and writer in scope.table.list_upstream_controllers(scope.own_controller)
-        and not keys.has_key(writer, run.signature.key_id)
+        and not keys.has_key(writer, batch.signature.key_id)
     )
 
 
@@ -135,16 +135,16 @@ def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> 
 
 
 def _extract_claims(
-    state: FederationState, stream: StreamId, run: event_pb2.Run, verification: RunVerification | None
+    state: FederationState, stream: StreamId, batch: event_pb2.EventBatch, verification: BatchVerification | None
 ) -> list[Write]:
-    """Returns the run's unrevoked events that assign a controller to a domain."""
+    """Returns the batch's unrevoked events that assign a controller to a domain."""
     if stream.lane is not Lane.CONTROL:
         return []
     writes = verification.writes if verification is not None else None
     if writes is None:
-        writes = try_decode_run(stream, run, run.events[:], state.decoder) or []
+        writes = try_decode_batch(stream, batch, batch.events[:], state.decoder) or []
     claims = [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
-    if not claims or is_signed_by_revoked_key(state, stream, run.signature.key_id):
+    if not claims or is_signed_by_revoked_key(state, stream, batch.signature.key_id):
         return []
     limit = state.limit(stream)
     return [claim for claim in claims if limit is None or claim.sequence <= limit.last]

@@ -34,7 +34,7 @@ class SyncTrigger(enum.Enum):
 
 
 #: The frame kinds allowed in each phase, with their purposes. Any other frame is a protocol error that closes the
-#: session. The fixed order ensures that a peer's digests, positions and runs build on its earlier frames.
+#: session. The fixed order ensures that a peer's digests, positions and batches build on its earlier frames.
 ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
     SyncPhase.HANDSHAKE: {"hello": "each side sends a hello message first"},
     SyncPhase.COMPARING: {
@@ -46,7 +46,7 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "heartbeat": "keeps the session alive while positions are exchanged",
     },
     SyncPhase.SYNCING: {
-        "runs": "carries events",
+        "batches": "carries events",
         "ack": "acknowledges that events are durable",
         "credit": "grants flow-control credit",
         "forward": "forwards a client's write to another controller",
@@ -56,8 +56,8 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "find_fork": "searches for the last common event of a forked stream",
         "fork_found": "returns the position of the last event that both forks share",
         "truncate": "tells the child to discard its fork of an event stream",
-        "show_run": "requests the peer's fork of an event stream during fork repair",
-        "run_shown": "returns a batch of events from the requested fork",
+        "show_batch": "requests the peer's fork of an event stream during fork repair",
+        "batch_shown": "returns a batch of events from the requested fork",
         "state_report": "carries state digests, and the results of comparing them",
         "list_state": "requests the checksums of individual keys after a state mismatch",
         "state_listing": "returns a page of key checksums",

@@ -44,7 +44,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 CONTROL_LIVE_MS = 1_000
 
 #: Frames that are handled immediately during a fork search. All others are buffered.
-HANDLED_WHILE_COMPARING = frozenset({"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"})
+HANDLED_WHILE_COMPARING = frozenset({"heartbeat", "find_fork", "fork_found", "truncate", "show_batch", "batch_shown"})
 
 #: Maximum size of the frames buffered during a fork search. It covers the peer's credit plus other frames.
 MAX_BUFFERED_BYTES = 32 * 1024 * 1024
@@ -209,7 +209,7 @@ class SyncSession:
         return effects
 
     def on_ingested(self, streams: Collection[StreamId], size_bytes: int, now_ms: int) -> list[Effect]:
-        """Acknowledges the runs of a completed `Ingest` effect, and returns their credit to the peer."""
+        """Acknowledges the batches of a completed `Ingest` effect, and returns their credit to the peer."""
         if self.phase is SyncPhase.CLOSED:
             return []
         self._divergence.record_ingested(streams)
@@ -356,8 +356,8 @@ class SyncSession:
             return self._on_digests(frame.have_digests)
         if kind == "have_positions":
             return self._on_positions(frame.have_positions, now_ms)
-        if kind == "runs":
-            return self._on_runs(frame.runs, now_ms)
+        if kind == "batches":
+            return self._on_batches(frame.batches, now_ms)
         if kind == "ack":
             return self._on_ack(frame.ack, now_ms)
         if kind == "credit":
@@ -455,23 +455,23 @@ class SyncSession:
         telemetry = send_effects(self._acknowledgements.telemetry_frames())
         return [Live(), acknowledged, *telemetry, *self._pump(now_ms)]
 
-    def _on_runs(self, runs: sync_pb2.Runs, now_ms: int) -> list[Effect]:
+    def _on_batches(self, batches: sync_pb2.EventBatches, now_ms: int) -> list[Effect]:
         self.peer_in_sync = False
-        received_runs = self._inbox.parse_runs(runs)
-        if not received_runs:
+        received_batches = self._inbox.parse_batches(batches)
+        if not received_batches:
             raise PeerError("the peer sent an empty event frame")
-        size_bytes = sum(sum(map(len, run.events[:])) for _, run in received_runs)
+        size_bytes = sum(sum(map(len, batch.events[:])) for _, batch in received_batches)
         self._credit.record_received(size_bytes)
-        accepted_runs = self._intake.admit_runs(received_runs, now_ms)
-        for stream, run in accepted_runs:
-            self._acknowledgements.record_received(stream, run.signature.sequence)
-        event_count = sum(len(run.events) for _, run in received_runs)
+        accepted_batches = self._intake.admit_batches(received_batches, now_ms)
+        for stream, batch in accepted_batches:
+            self._acknowledgements.record_received(stream, batch.signature.sequence)
+        event_count = sum(len(batch.events) for _, batch in received_batches)
         self._replay.record_events(event_count, self._credit.waiting_bytes, now_ms)
-        if len(accepted_runs) < len(received_runs):
+        if len(accepted_batches) < len(received_batches):
             self._replay.release()
-        if not accepted_runs:
+        if not accepted_batches:
             return self.on_ingested((), size_bytes, now_ms)
-        return [Ingest([run for _, run in accepted_runs], size_bytes)]
+        return [Ingest([batch for _, batch in accepted_batches], size_bytes)]
 
     def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""
@@ -512,14 +512,14 @@ class SyncSession:
             return effects
         credit = self._credit
         while credit.can_send:
-            runs_frame = self._outbox.next_frame(
+            batches_frame = self._outbox.next_frame(
                 credit.in_flight_bytes, expect_control_events=now_ms < self._control_live_until_ms
             )
-            if runs_frame is None:
+            if batches_frame is None:
                 break
-            credit.record_sent(runs_frame.size)
+            credit.record_sent(batches_frame.size)
             self._announced_in_sync = False
-            effects.append(Send(runs_frame.frame, runs_frame.is_backlog))
+            effects.append(Send(batches_frame.frame, batches_frame.is_backlog))
         if self._pending_read is None and credit.can_send:
             read_request = self._outbox.next_read()
             if read_request is not None and self._pacer.may_read(read_request.first_offset):

@@ -50,7 +50,7 @@ class SyncSessionSettings:
     #: Reported to the peer in `Hello`. Set only on the connecting side.
     sync_interval_ms: int | None = None
     leader_for_ms: int = 0
-    #: Returns the maximum events per run for a peer ID, or 0 for the default.
+    #: Returns the maximum events per batch for a peer ID, or 0 for the default.
     get_batch_size: Callable[[str], int] = lambda peer: 0
     #: Returns whether new commits must wait for the next scheduled sync. None if there is no schedule.
     should_defer: Callable[[], bool] | None = None

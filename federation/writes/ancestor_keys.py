@@ -1,8 +1,9 @@
 """Keeps a stolen controller from occupying the stream positions that will carry its revocation.
 
-A run with an unknown key is normally stored until its grant arrives. A stolen region could thus append a run with an
-invented key to the root's stream at a zone, which would then reject the root's next event: the region's revocation. A
-stolen parent could do the same to the streams of its replacement. The sender keeps such runs until the key is known.
+A batch with an unknown key is normally stored until its grant arrives. A stolen region could thus append a batch with
+an invented key to the root's stream at a zone, which would then reject the root's next event: the region's revocation.
+A stolen parent could do the same to the streams of its replacement. The sender keeps such batches until the key is
+known.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ from federation.events.chain import signature_message
 from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import read_valid_genesis
-from federation.rules.streams import ReceivedRun
+from federation.rules.streams import ReceivedBatch
 from federation.state.state import FederationState
 
 
 class AncestorKeys:
-    """Checks the keys of the runs in one commit, which can contain both a genesis and the runs that need it."""
+    """Checks the keys of the batches in one commit, which can contain both a genesis and the batches that need it."""
 
     def __init__(self, state: FederationState, *, was_restored: bool) -> None:
         self._state = state
@@ -24,8 +25,8 @@ class AncestorKeys:
         #: The public keys that this commit's genesis records grant, by key generation and key ID.
         self._granted: dict[tuple[str, str], bytes] = {}
 
-    def admit(self, peer: str, stream: StreamId, run: ReceivedRun, *, peer_is_parent: bool) -> bool:
-        """Returns whether a run may be stored, and remembers the root keys that it grants.
+    def admit(self, peer: str, stream: StreamId, batch: ReceivedBatch, *, peer_is_parent: bool) -> bool:
+        """Returns whether a batch may be stored, and remembers the root keys that it grants.
 
         `peer_is_parent` comes from the link, because a stolen parent can truncate the records that make it an ancestor.
         """
@@ -34,16 +35,16 @@ class AncestorKeys:
             return True  # A revocation's chain hash decides between the versions of a stream.
         domain = state.keys.find_domain(writer) or ""
         if state.authority.get_path(domain) == (domain,):
-            return self._admit_from_root(peer, stream, run)
-        if state.keys.has_key(writer, run.signature.key_id):
+            return self._admit_from_root(peer, stream, batch)
+        if state.keys.has_key(writer, batch.signature.key_id):
             return True
         is_ancestor = writer in state.authority.list_upstream_controllers(state.controller)
         if writer == peer and (is_ancestor or peer_is_parent):
             # A parent without any known grant may be the root, whose genesis is in this commit.
-            return self._is_generation_known(stream) or self._admit_from_root(peer, stream, run)
+            return self._is_generation_known(stream) or self._admit_from_root(peer, stream, batch)
         if writer == peer and state.validity.restrictions.revoked_incarnation(writer):
             # A revoked child must not escape its revocation with an invented key and a later generation. After
-            # a restore, such a run is kept unapplied, because it can be the only trace of a forgotten replacement.
+            # a restore, such a batch is kept unapplied, because it can be the only trace of a forgotten replacement.
             return self._was_restored or self._is_generation_known(stream)
         return not is_ancestor
 
@@ -52,12 +53,12 @@ class AncestorKeys:
         controller, incarnation = stream.origin
         return get_generation(incarnation) <= self._state.keys.get_latest_generation(controller)
 
-    def _admit_from_root(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
-        keys, signature, writer = self._state.keys, run.signature, stream.origin.controller
+    def _admit_from_root(self, peer: str, stream: StreamId, batch: ReceivedBatch) -> bool:
+        keys, signature, writer = self._state.keys, batch.signature, stream.origin.controller
         generation = get_generation(stream.origin.incarnation)
         if writer == peer and generation == FIRST_INCARNATION:
             return True
-        for write in run.writes if stream.lane is Lane.CONTROL else ():
+        for write in batch.writes if stream.lane is Lane.CONTROL else ():
             if genesis := read_valid_genesis(write, stream, keys):
                 self._granted[generation, genesis.key.key_id] = genesis.key.public_key
         if keys.has_key(writer, signature.key_id):

@@ -188,9 +188,9 @@ def _iter_arrivals(
             continue
         for _, copy in _iter_existence_copies(state, domain, placement.subject):
             if copy.origin.controller in movers:
-                # A copy keeps its original's timestamp, but its run also contains the move's placement.
+                # A copy keeps its original's timestamp, but its batch also contains the move's placement.
                 index = state.streams[StreamId(domain, copy.origin, Lane.CONTROL)].index
-                yield index.run_timestamp(index.find_run(copy.sequence)), domain
+                yield index.batch_timestamp(index.find_batch(copy.sequence)), domain
 
 
 def _build_chain(state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]) -> PlacementChain:

@@ -1,4 +1,4 @@
-"""Builds a commit from local writes and from runs received from peers.
+"""Builds a commit from local writes and from batches received from peers.
 
 A proposal stages changes in an overlay on the committed state, so reads see its earlier writes. The state itself
 changes only in `FederationState.apply`, after the commit is in the log.
@@ -19,7 +19,7 @@ from federation.errors import InvalidWrite
 from federation.events.aliases import find_alias, protect, supersedes
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
 from federation.events.causality import CausalContext
-from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_signed_runs
+from federation.events.chain import EPOCH_NONCE_BYTES, Signer, build_signed_batches
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -34,34 +34,35 @@ from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, S
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
-from federation.rules.streams import ReceivedRun, get_own_stream
+from federation.rules.streams import ReceivedBatch, get_own_stream
 from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
 from federation.writes.ancestor_keys import AncestorKeys
+from federation.writes.batch_verification import BatchVerification
 from federation.writes.domains import ConflictStrategyCache
-from federation.writes.receive import ReceiveResult, StreamHead, check_received_run
-from federation.writes.run_verification import RunVerification
+from federation.writes.receive import ReceiveResult, StreamHead, check_received_batch
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.internal.v1 import event_pb2, records_pb2
 
-#: Maximum event size. An event, with its enclosing run and commit, must fit in one etcd request.
+#: Maximum event size. An event, with its enclosing batch and commit, must fit in one etcd request.
 MAX_EVENT_BYTES = 256 * 1024
 
 #: Size at which a proposal stops accepting requests. The commit then stays below the log's 1 MiB limit, even if the
-#: last request adds a run of the maximum size.
+#: last request adds a batch of the maximum size.
 FULL_BYTES = 448 * 1024
 
-#: Number of received runs at which a proposal stops accepting requests. A commit is applied in one step, and even a
-#: small run has a fixed cost.
-FULL_RUNS = 256
+#: Number of received batches at which a proposal stops accepting requests. A commit is applied in one step, and even a
+#: small batch has a fixed cost.
+FULL_BATCHES = 256
 
 #: Aspects that close a proposal to further requests, because later decisions depend on their being applied.
 CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.closes_commit)
 
-#: Upper bounds on encoding overhead: tags and lengths per event, and stream ID, sequence numbers and signature per run.
+#: Upper bounds on encoding overhead: tags and lengths per event, and stream ID, sequence numbers and signature per
+#: batch.
 EVENT_OVERHEAD_BYTES = 8
-RUN_OVERHEAD_BYTES = 384
+BATCH_OVERHEAD_BYTES = 384
 
 #: Size of `Event.audit_hlc`, which is added when the commit is built.
 AUDIT_TIMESTAMP_BYTES = 9
@@ -72,11 +73,11 @@ DOT_OVERHEAD_BYTES = 20
 
 
 class BuiltCommit(NamedTuple):
-    """A finished commit: its serialized bytes, its message, and its decoded runs for `FederationState.apply`."""
+    """A finished commit: its serialized bytes, its message, and its decoded batches for `FederationState.apply`."""
 
     data: bytes
     commit: event_pb2.Commit
-    prepared: dict[tuple[StreamId, int], ReceivedRun]
+    prepared: dict[tuple[StreamId, int], ReceivedBatch]
 
 
 class Savepoint(NamedTuple):
@@ -103,10 +104,10 @@ class _Draft(NamedTuple):
     request: Savepoint | None = None
 
 
-class _StagedRun(NamedTuple):
+class _StagedBatch(NamedTuple):
     stream: StreamId
-    run: event_pb2.Run
-    #: The stream's position in this proposal before the run, or None for the stream's first run.
+    batch: event_pb2.EventBatch
+    #: The stream's position in this proposal before the batch, or None for the stream's first batch.
     before: StreamHead | None
 
 
@@ -138,9 +139,9 @@ class Proposal:
         self._overlay: dict[Key, Siblings] = {}
         self._drafts: list[_Draft] = []
         self._next_sequences: dict[StreamId, int] = {}
-        self._received_runs: list[_StagedRun] = []
-        self._rejected_runs: list[event_pb2.QuarantinedRun] = []
-        self._prepared_runs: dict[tuple[StreamId, int], ReceivedRun] = {}
+        self._received_batches: list[_StagedBatch] = []
+        self._rejected_batches: list[event_pb2.QuarantinedBatch] = []
+        self._prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] = {}
         self._heads: dict[StreamId, StreamHead] = {}
         self._ancestor_keys = AncestorKeys(state, was_restored=identity.incarnation != FIRST_INCARNATION)
         self._requests: dict[tuple[str, str], bytes] = {}
@@ -160,7 +161,7 @@ class Proposal:
     @property
     def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        return not (self._drafts or self._received_runs or self._rejected_runs or self.repair.ByteSize())
+        return not (self._drafts or self._received_batches or self._rejected_batches or self.repair.ByteSize())
 
     @property
     def is_full(self) -> bool:
@@ -169,7 +170,7 @@ class Proposal:
         This is the case if the commit is large, or if it contains a grant or a truncation, whose effects are not
         visible until the commit is applied.
         """
-        is_large = self.size >= FULL_BYTES or len(self._received_runs) >= FULL_RUNS
+        is_large = self.size >= FULL_BYTES or len(self._received_batches) >= FULL_BATCHES
         return is_large or self._closed or bool(self.repair.truncations)
 
     def close(self) -> None:
@@ -356,7 +357,7 @@ class Proposal:
         if draft.request is not None:
             self.size += AUDIT_TIMESTAMP_BYTES
         if stream not in self._next_sequences:
-            self.size += RUN_OVERHEAD_BYTES
+            self.size += BATCH_OVERHEAD_BYTES
         self._next_sequences[stream] = write.sequence + 1
         self._drafts.append(draft)
 
@@ -392,7 +393,7 @@ class Proposal:
     # Fork repair.
 
     def stream_head(self, stream: StreamId) -> StreamHead:
-        """Returns a stream's position, including the runs received in this proposal."""
+        """Returns a stream's position, including the batches received in this proposal."""
         head = self._heads.get(stream)
         return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
 
@@ -442,8 +443,8 @@ class Proposal:
         """Returns a savepoint, so that a rejected request's changes can be reverted."""
         return Savepoint(
             len(self._drafts),
-            len(self._received_runs),
-            len(self._rejected_runs),
+            len(self._received_batches),
+            len(self._rejected_batches),
             self.size,
             self._closed,
             self.repair.SerializeToString(),
@@ -461,15 +462,15 @@ class Proposal:
                 del self._overlay[key]
             else:
                 self._overlay[key] = previous_values
-        for stream, run, head in reversed(self._received_runs[savepoint.received :]):
-            del self._prepared_runs[(stream, run.first_sequence)]
+        for stream, batch, head in reversed(self._received_batches[savepoint.received :]):
+            del self._prepared_batches[(stream, batch.first_sequence)]
             if head is None:
                 del self._heads[stream]
             else:
                 self._heads[stream] = head
         del self._drafts[savepoint.drafts :]
-        del self._received_runs[savepoint.received :]
-        del self._rejected_runs[savepoint.rejected :]
+        del self._received_batches[savepoint.received :]
+        del self._rejected_batches[savepoint.rejected :]
         self.size = savepoint.size
         self._closed = savepoint.closed
         self.repair = event_pb2.LogRepair.FromString(savepoint.repair)
@@ -479,47 +480,49 @@ class Proposal:
     def receive(
         self,
         peer: str,
-        run: event_pb2.Run,
-        verification: RunVerification | None = None,
+        batch: event_pb2.EventBatch,
+        verification: BatchVerification | None = None,
         *,
         peer_is_parent: bool = False,
     ) -> ReceiveResult:
-        """Checks a run from `peer`, stages its new events if it is accepted, and returns the outcome.
+        """Checks a batch from `peer`, stages its new events if it is accepted, and returns the outcome.
 
-        `verification` is an earlier verification of the run, which is reused if it still applies. `peer_is_parent`
-        is true if the run arrived on the link to the parent.
+        `verification` is an earlier verification of the batch, which is reused if it still applies. `peer_is_parent`
+        is true if the batch arrived on the link to the parent.
 
         Raises:
-            InvalidWrite: If the run is malformed or too large.
+            InvalidWrite: If the batch is malformed or too large.
         """
-        stream = stream_from_message(run.stream)
+        stream = stream_from_message(batch.stream)
         previous_head, head = self._heads.get(stream), self.stream_head(stream)
-        result, run, reason, writes, verified = check_received_run(
-            peer, self._origin, stream, run, head, self.state, verification, self.wall_ms
+        result, batch, reason, writes, verified = check_received_batch(
+            peer, self._origin, stream, batch, head, self.state, verification, self.wall_ms
         )
         if result is ReceiveResult.QUARANTINED:
-            self.store_evidence(peer, run, reason)
+            self.store_evidence(peer, batch, reason)
         if result is not ReceiveResult.ACCEPTED:
             return result
-        received_run = ReceivedRun(run.signature, writes, verified)
-        if not self._ancestor_keys.admit(peer, stream, received_run, peer_is_parent=peer_is_parent):
+        received_batch = ReceivedBatch(batch.signature, writes, verified)
+        if not self._ancestor_keys.admit(peer, stream, received_batch, peer_is_parent=peer_is_parent):
             return ReceiveResult.KEY_AWAITED
-        self._heads[stream] = StreamHead(run.signature.sequence, run.signature.chain_hash)
-        self._received_runs.append(_StagedRun(stream, run, previous_head))
-        self._prepared_runs[(stream, run.first_sequence)] = received_run
-        self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
-        self._observe_timestamps(stream, run, writes)
+        self._heads[stream] = StreamHead(batch.signature.sequence, batch.signature.chain_hash)
+        self._received_batches.append(_StagedBatch(stream, batch, previous_head))
+        self._prepared_batches[(stream, batch.first_sequence)] = received_batch
+        self.size += batch.ByteSize() + EVENT_OVERHEAD_BYTES
+        self._observe_timestamps(stream, batch, writes)
         return result
 
-    def store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
-        """Keeps a rejected run for operators to inspect, within the limits on evidence."""
-        evidence = event_pb2.QuarantinedRun(run=run, reason=reason, peer=peer)
-        if self.state.evidence.should_store(run) and evidence not in self._rejected_runs:
-            self._rejected_runs.append(evidence)
+    def store_evidence(self, peer: str, batch: event_pb2.EventBatch, reason: str) -> None:
+        """Keeps a rejected batch for operators to inspect, within the limits on evidence."""
+        evidence = event_pb2.QuarantinedBatch(batch=batch, reason=reason, peer=peer)
+        if self.state.evidence.should_store(batch) and evidence not in self._rejected_batches:
+            self._rejected_batches.append(evidence)
             self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
 
-    def _observe_timestamps(self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]) -> None:
-        """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
+    def _observe_timestamps(
+        self, stream: StreamId, batch: event_pb2.EventBatch, writes: Sequence[Write | None]
+    ) -> None:
+        """Advances the clock to a batch's timestamps, or caps them if a downstream writer dated them in the future."""
         max_timestamp = max([write.hlc for write in writes if write is not None], default=0)
         if not self._clock.is_from_future(max_timestamp, self._clock_ms):
             self._clock.observe(max_timestamp, self._clock_ms)
@@ -533,7 +536,7 @@ class Proposal:
             for write in writes
             if write is not None and self._clock.is_from_future(write.hlc, self._clock_ms)
         ]
-        record = build_cap(stream, future_sequences, run.signature.chain_hash, self._clock.tick(self._clock_ms))
+        record = build_cap(stream, future_sequences, batch.signature.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
@@ -564,23 +567,25 @@ class Proposal:
         by_stream: dict[StreamId, list[Write]] = {}
         for stream, write in self._iter_audited_writes():
             by_stream.setdefault(stream, []).append(write)
-        prepared_runs = dict(self._prepared_runs)
-        own_runs = []
+        prepared_batches = dict(self._prepared_batches)
+        own_batches = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
-            for run, run_writes in build_signed_runs(
+            for batch, batch_writes in build_signed_batches(
                 self._signer, stream, self.state.chain_hash(stream), writes, epoch_nonce
             ):
-                own_runs.append(run)
-                prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.signature, run_writes, verified=True)
+                own_batches.append(batch)
+                prepared_batches[(stream, batch.first_sequence)] = ReceivedBatch(
+                    batch.signature, batch_writes, verified=True
+                )
         commit = event_pb2.Commit(
             commit_id=commit_id,
             offset=self.state.next_offset,
             time_ms=self.wall_ms,
             replica=replica,
             fencing_token=fencing_token,
-            runs=[*(received.run for received in self._received_runs), *own_runs],
-            quarantined=self._rejected_runs,
+            batches=[*(received.batch for received in self._received_batches), *own_batches],
+            quarantined=self._rejected_batches,
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
         )
-        return BuiltCommit(commit.SerializeToString(), commit, prepared_runs)
+        return BuiltCommit(commit.SerializeToString(), commit, prepared_batches)

@@ -1,7 +1,7 @@
-"""Decides whether to store a run received from a peer.
+"""Decides whether to store a batch received from a peer.
 
-A run is accepted, ignored as a duplicate, rejected because of a gap, or quarantined as evidence.
-`federation.writes.proposal` records the result, and `federation.state.run_applier` decides when accepted events are
+A batch is accepted, ignored as a duplicate, rejected because of a gap, or quarantined as evidence.
+`federation.writes.proposal` records the result, and `federation.state.batch_applier` decides when accepted events are
 applied.
 """
 
@@ -16,12 +16,12 @@ from federation.events.chain import is_collapsed
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
-from federation.rules.acceptance import is_genesis_run
+from federation.rules.acceptance import is_genesis_batch
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_REVOKED
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
-from federation.writes.run_verification import RunVerification, verify_run
+from federation.writes.batch_verification import BatchVerification, verify_batch
 from souverix.internal.v1 import event_pb2
 
 #: Quarantine reason: the peer sent unknown events attributed to the receiver's current incarnation.
@@ -30,14 +30,14 @@ OWN_STREAM_AHEAD = "OWN_STREAM_AHEAD"
 #: Quarantine reason: the events do not continue the local hash chain, because of a fork or tampering.
 CHAIN_MISMATCH = "CHAIN_MISMATCH"
 
-#: Quarantine reason: a collapsed run of a revoked stream came from a peer that cannot vouch for it.
+#: Quarantine reason: a collapsed batch of a revoked stream came from a peer that cannot vouch for it.
 EVENTS_REMOVED = "EVENTS_REMOVED"
 
-#: Quarantine reason: the run claims a key generation that its writer was not granted.
+#: Quarantine reason: the batch claims a key generation that its writer was not granted.
 GENERATION_NOT_GRANTED = "GENERATION_NOT_GRANTED"
 
-#: Maximum size of a run from a peer. Senders aim for half of this. A larger run could overflow a shared commit.
-MAX_RUN_BYTES = 512 * 1024
+#: Maximum size of a batch from a peer. Senders aim for half of this. A larger batch could overflow a shared commit.
+MAX_BATCH_BYTES = 512 * 1024
 
 #: Maximum unapplied bytes per stream, or tens of thousands of events. The rest stay with the sender.
 MAX_UNAPPLIED_BYTES = 8 * 1024 * 1024
@@ -48,21 +48,21 @@ MAX_BLOCKED_STREAMS = 1_024
 
 
 class ReceiveResult(enum.Enum):
-    """The outcome of receiving a run."""
+    """The outcome of receiving a batch."""
 
     ACCEPTED = "ACCEPTED"
-    #: The log already has all the run's events.
+    #: The log already has all the batch's events.
     DUPLICATE = "DUPLICATE"
-    #: The run does not connect to the local stream. Nothing was stored.
+    #: The batch does not connect to the local stream. Nothing was stored.
     GAP = "GAP"
-    #: The run was rejected and kept as evidence only.
+    #: The batch was rejected and kept as evidence only.
     QUARANTINED = "QUARANTINED"
     #: The limit on unapplied events has been reached. Nothing was stored.
     NO_SPACE = "NO_SPACE"
     #: The receiver's or an ancestor's events arrived before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
-    #: The run's domain lost an ID collision, or the run must wait for a recovery (see `federation.sync.name_claims`).
-    #: Nothing was stored, and the run must not be acknowledged.
+    #: The batch's domain lost an ID collision, or the batch must wait for a recovery (see
+    #: `federation.sync.name_claims`). Nothing was stored, and the batch must not be acknowledged.
     DECLINED = "DECLINED"
 
 
@@ -73,12 +73,12 @@ class StreamHead(NamedTuple):
     chain_hash: bytes
 
 
-class RunDecision(NamedTuple):
-    """The result of checking a received run."""
+class BatchDecision(NamedTuple):
+    """The result of checking a received batch."""
 
     result: ReceiveResult
-    #: The run, trimmed to its new events if it was accepted.
-    run: event_pb2.Run
+    #: The batch, trimmed to its new events if it was accepted.
+    batch: event_pb2.EventBatch
     #: The quarantine reason, if any.
     reason: str = ""
     writes: Sequence[Write | None] = ()
@@ -86,96 +86,96 @@ class RunDecision(NamedTuple):
     verified: bool = False
 
 
-def check_received_run(
+def check_received_batch(
     peer: str,
     writer: Origin,
     stream: StreamId,
-    run: event_pb2.Run,
+    batch: event_pb2.EventBatch,
     head: StreamHead,
     state: FederationState,
-    verification: RunVerification | None,
+    verification: BatchVerification | None,
     wall_ms: int,
-) -> RunDecision:
-    """Checks the sequence numbers, hash chain and signature of a received run.
+) -> BatchDecision:
+    """Checks the sequence numbers, hash chain and signature of a received batch.
 
     Args:
-        peer: The controller that sent the run.
+        peer: The controller that sent the batch.
         writer: The local origin. Its own events are accepted only from earlier incarnations and with a known key.
-        stream: The run's stream.
-        run: The received run.
+        stream: The batch's stream.
+        batch: The received batch.
         head: The stream's local position.
         state: The local state.
-        verification: An earlier verification of the run, which is reused if it still applies.
+        verification: An earlier verification of the batch, which is reused if it still applies.
         wall_ms: The current time.
 
     Raises:
-        InvalidWrite: If the run is malformed, too large or in the local lane.
+        InvalidWrite: If the batch is malformed, too large or in the local lane.
     """
-    validate_run(stream, run)
+    validate_batch(stream, batch)
     if stream.lane is Lane.LOCAL:
         raise InvalidWrite(f"{peer} sent events of the local lane, which is never replicated")
-    if run.signature.sequence <= head.received:
-        return _check_duplicate(peer, stream, run, head, state)
-    if run.first_sequence > head.received + 1:
+    if batch.signature.sequence <= head.received:
+        return _check_duplicate(peer, stream, batch, head, state)
+    if batch.first_sequence > head.received + 1:
         if peer == stream.origin.controller and _is_closed(peer, stream, head, state):
-            # The preceding run was rejected too. Keep this one as evidence, so that its writes are reported.
-            return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_REVOKED)
-        return RunDecision(ReceiveResult.GAP, run)
+            # The preceding batch was rejected too. Keep this one as evidence, so that its writes are reported.
+            return BatchDecision(ReceiveResult.QUARANTINED, batch, STREAM_REVOKED)
+        return BatchDecision(ReceiveResult.GAP, batch)
     is_own_stream = stream.origin.controller == writer.controller
     if is_own_stream and is_above_writer(state, stream):
         # Once stored, a controller's own events are applied without checks.
-        return RunDecision(ReceiveResult.QUARANTINED, run, OUT_OF_SCOPE)
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, OUT_OF_SCOPE)
     keys = state.keys
     if (
         is_own_stream
         and state.can_await_grant(stream.origin)
-        and not keys.has_key(writer.controller, run.signature.key_id)
+        and not keys.has_key(writer.controller, batch.signature.key_id)
     ):
-        return RunDecision(ReceiveResult.KEY_AWAITED, run)
+        return BatchDecision(ReceiveResult.KEY_AWAITED, batch)
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
-        return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
-    run = trim_run(run, head.received)
-    if verification is None or verification.run is not run or verification.previous_hash != head.chain_hash:
-        verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
-    if is_collapsed(run) and state.limit(stream) and not can_vouch_for(peer, stream, state):
-        return RunDecision(ReceiveResult.QUARANTINED, run, EVENTS_REMOVED)
+        return _classify_mismatched_batch(peer, stream, batch, state, OWN_STREAM_AHEAD)
+    batch = trim_batch(batch, head.received)
+    if verification is None or verification.batch is not batch or verification.previous_hash != head.chain_hash:
+        verification = verify_batch(stream, batch, head.chain_hash, keys, state.decoder)
+    if is_collapsed(batch) and state.limit(stream) and not can_vouch_for(peer, stream, state):
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, EVENTS_REMOVED)
     if not verification.is_chain_valid:
-        return _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH)
-    verified = keys.has_key(stream.origin.controller, run.signature.key_id)
-    if verified and not verification.is_signature_valid and not keys.is_signature_valid(stream, run.signature):
-        return RunDecision(ReceiveResult.QUARANTINED, run, "BATCH_SIGNATURE_INVALID")
+        return _classify_mismatched_batch(peer, stream, batch, state, CHAIN_MISMATCH)
+    verified = keys.has_key(stream.origin.controller, batch.signature.key_id)
+    if verified and not verification.is_signature_valid and not keys.is_signature_valid(stream, batch.signature):
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, "BATCH_SIGNATURE_INVALID")
     if not verified and is_own_stream:
         # The peer is returning local events after a rollback, and their key grant has not arrived yet.
-        return RunDecision(ReceiveResult.KEY_AWAITED, run)
+        return BatchDecision(ReceiveResult.KEY_AWAITED, batch)
     if not verified and _is_outside_peer_subtree(peer, stream.origin.controller, writer, state):
         known_generations = (FIRST_INCARNATION, *keys.list_generations(stream.origin.controller))
         is_grant_missing = get_generation(stream.origin.incarnation) not in known_generations
         if is_grant_missing or peer not in state.authority.controllers_on_path(stream.domain):
-            return RunDecision(ReceiveResult.KEY_AWAITED, run)
-        return RunDecision(ReceiveResult.QUARANTINED, run, "KEY_UNKNOWN")
+            return BatchDecision(ReceiveResult.KEY_AWAITED, batch)
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, "KEY_UNKNOWN")
     if verification.writes is None:
-        return RunDecision(ReceiveResult.QUARANTINED, run, "UNDECODABLE")
-    rejection_reason = _permanent_rejection_reason(stream, run, state)
-    if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, run.signature, state):
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, "UNDECODABLE")
+    rejection_reason = _permanent_rejection_reason(stream, batch, state)
+    if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, batch.signature, state):
         rejection_reason = KEY_SUPERSEDED
     is_returned = rejection_reason == KEY_SUPERSEDED and (
-        _may_outlive_retirement(peer, stream, run.signature.key_id, state)
-        or may_child_return(state, writer.incarnation, stream, run.signature.key_id, wall_ms)
+        _may_outlive_retirement(peer, stream, batch.signature.key_id, state)
+        or may_child_return(state, writer.incarnation, stream, batch.signature.key_id, wall_ms)
     )
     if rejection_reason and not is_returned:
-        return RunDecision(ReceiveResult.QUARANTINED, run, rejection_reason)
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, rejection_reason)
     if _is_closed(peer, stream, head, state):
-        return RunDecision(ReceiveResult.QUARANTINED, run, STREAM_REVOKED)
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, STREAM_REVOKED)
     if not head.received and _exceeds_grant(stream.origin, state, verified=verified):
-        return RunDecision(ReceiveResult.QUARANTINED, run, GENERATION_NOT_GRANTED)
+        return BatchDecision(ReceiveResult.QUARANTINED, batch, GENERATION_NOT_GRANTED)
     if is_stream_full(state, stream):
-        return RunDecision(ReceiveResult.NO_SPACE, run)
+        return BatchDecision(ReceiveResult.NO_SPACE, batch)
     if stream not in state.streams and not (
         _can_add_stream(stream, state, verified=verified)
-        or (not verified and is_genesis_run(stream, run.signature, verification.writes[0], keys))
+        or (not verified and is_genesis_batch(stream, batch.signature, verification.writes[0], keys))
     ):
-        return RunDecision(ReceiveResult.NO_SPACE, run)
-    return RunDecision(ReceiveResult.ACCEPTED, run, "", verification.writes, verified)
+        return BatchDecision(ReceiveResult.NO_SPACE, batch)
+    return BatchDecision(ReceiveResult.ACCEPTED, batch, "", verification.writes, verified)
 
 
 def is_stream_full(state: FederationState, stream: StreamId) -> bool:
@@ -192,7 +192,7 @@ def _is_undeclared_overrun(stream: StreamId, signature: event_pb2.BatchSignature
 
 
 def _may_outlive_retirement(peer: str, stream: StreamId, key_id: str, state: FederationState) -> bool:
-    """Returns whether to store a run beyond its key's final position, which a restored writer may have set too low.
+    """Returns whether to store a batch beyond its key's final position, which a restored writer may have set too low.
 
     An upstream controller's copy is relayed, unapplied, to the writer, which raises the final position. That
     controller could grant itself a key anyway. In a revoked stream, the revocation's chain hash decides instead.
@@ -210,8 +210,8 @@ def _may_outlive_retirement(peer: str, stream: StreamId, key_id: str, state: Fed
 def _exceeds_grant(origin: Origin, state: FederationState, *, verified: bool) -> bool:
     """Returns whether a new stream claims a key generation beyond its writer's grants.
 
-    A run with an unknown key may precede its grant, or contain it, as a genesis does. Such a run has no effect without
-    the grant, so it only needs to leave enough higher generations for the writer's replacements.
+    A batch with an unknown key may precede its grant, or contain it, as a genesis does. Such a batch has no effect
+    without the grant, so it only needs to leave enough higher generations for the writer's replacements.
     """
     controller, incarnation = origin
     if verified:
@@ -248,30 +248,30 @@ def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool)
 
 
 def _check_duplicate(
-    peer: str, stream: StreamId, run: event_pb2.Run, head: StreamHead, state: FederationState
-) -> RunDecision:
-    """Checks a run whose sequence numbers are already in the log. It is either a duplicate or a fork."""
-    is_last = run.signature.sequence == head.received
-    if is_last and run.signature.chain_hash == head.chain_hash:
-        return RunDecision(ReceiveResult.DUPLICATE, run)
+    peer: str, stream: StreamId, batch: event_pb2.EventBatch, head: StreamHead, state: FederationState
+) -> BatchDecision:
+    """Checks a batch whose sequence numbers are already in the log. It is either a duplicate or a fork."""
+    is_last = batch.signature.sequence == head.received
+    if is_last and batch.signature.chain_hash == head.chain_hash:
+        return BatchDecision(ReceiveResult.DUPLICATE, batch)
     if state.validity.truncations.has_adopted_from(stream, peer):
-        return RunDecision(ReceiveResult.GAP, run)
-    if is_last and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).result is ReceiveResult.GAP:
-        return RunDecision(ReceiveResult.GAP, run)
-    return RunDecision(ReceiveResult.DUPLICATE, run)
+        return BatchDecision(ReceiveResult.GAP, batch)
+    if is_last and _classify_mismatched_batch(peer, stream, batch, state, CHAIN_MISMATCH).result is ReceiveResult.GAP:
+        return BatchDecision(ReceiveResult.GAP, batch)
+    return BatchDecision(ReceiveResult.DUPLICATE, batch)
 
 
-def _classify_mismatched_run(
-    peer: str, stream: StreamId, run: event_pb2.Run, state: FederationState, reason: str
-) -> RunDecision:
-    """Classifies a run that does not continue the local stream as a fork (GAP) or a forgery (QUARANTINED).
+def _classify_mismatched_batch(
+    peer: str, stream: StreamId, batch: event_pb2.EventBatch, state: FederationState, reason: str
+) -> BatchDecision:
+    """Classifies a batch that does not continue the local stream as a fork (GAP) or a forgery (QUARANTINED).
 
-    If the stream's writer signed the run, a log was rolled back, and the next position comparison will detect the fork.
-    An unknown key is tolerated if the run comes from the writer itself or from upstream.
+    If the stream's writer signed the batch, a log was rolled back, and the next position comparison will detect the
+    fork. An unknown key is tolerated if the batch comes from the writer itself or from upstream.
     """
     keys, writer = state.keys, stream.origin.controller
-    if keys.has_key(writer, run.signature.key_id):
-        is_genuine = keys.is_signature_valid(stream, run.signature)
+    if keys.has_key(writer, batch.signature.key_id):
+        is_genuine = keys.is_signature_valid(stream, batch.signature)
     else:
         own_domains, peer_domains = (keys.list_granted_domains(state.controller), keys.list_granted_domains(peer))
         is_upstream = any(
@@ -283,16 +283,18 @@ def _classify_mismatched_run(
         is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
     if is_genuine and state.limit(stream) is not None:
         # Neither side may have the fork that the revocation refers to, in which case reconnecting would loop forever.
-        return RunDecision(ReceiveResult.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason)
-    return RunDecision(ReceiveResult.GAP if is_genuine else ReceiveResult.QUARANTINED, run, reason)
+        return BatchDecision(
+            ReceiveResult.QUARANTINED, batch, _permanent_rejection_reason(stream, batch, state) or reason
+        )
+    return BatchDecision(ReceiveResult.GAP if is_genuine else ReceiveResult.QUARANTINED, batch, reason)
 
 
 def can_vouch_for(peer: str, stream: StreamId, state: FederationState) -> bool:
-    """Returns whether `peer` is trusted to send collapsed runs of a revoked stream.
+    """Returns whether `peer` is trusted to send collapsed batches of a revoked stream.
 
-    With the revoked key, such a run could connect forged events to the revocation's chain hash. The peer must therefore
-    be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty log trusts
-    any peer, because it does not yet know which controllers serve which domains.
+    With the revoked key, such a batch could connect forged events to the revocation's chain hash. The peer must
+    therefore be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty log
+    trusts any peer, because it does not yet know which controllers serve which domains.
     """
     own_domains, peer_domains = (
         state.keys.list_granted_domains(state.controller),
@@ -323,16 +325,16 @@ def _is_outside_peer_subtree(peer: str, controller: str, local_origin: Origin, s
     )
 
 
-def _permanent_rejection_reason(stream: StreamId, run: event_pb2.Run, state: FederationState) -> str:
-    """Returns the reason why a revocation or key retirement rules out the run, or an empty string.
+def _permanent_rejection_reason(stream: StreamId, batch: event_pb2.EventBatch, state: FederationState) -> str:
+    """Returns the reason why a revocation or key retirement rules out the batch, or an empty string.
 
-    Storing such a run would block the genuine events.
+    Storing such a batch would block the genuine events.
     """
     limit = state.limit(stream)
-    if limit is not None and run.first_sequence > limit.last:
+    if limit is not None and batch.first_sequence > limit.last:
         return limit.reason
     keys, table = state.keys, state.authority
-    first_sequence, last_sequence, key_id = run.first_sequence, run.signature.sequence, run.signature.key_id
+    first_sequence, last_sequence, key_id = batch.first_sequence, batch.signature.sequence, batch.signature.key_id
     controller = stream.origin.controller
     if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
@@ -371,25 +373,25 @@ def is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: s
     )
 
 
-def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
-    """Raises `InvalidWrite` if a run is empty, does not end at its signature, or is too large."""
-    if not run.events or run.first_sequence < 1:
+def validate_batch(stream: StreamId, batch: event_pb2.EventBatch) -> None:
+    """Raises `InvalidWrite` if a batch is empty, does not end at its signature, or is too large."""
+    if not batch.events or batch.first_sequence < 1:
         raise InvalidWrite(f"invalid event batch for {stream}: no events, or the first sequence number is 0")
-    if run.signature.sequence != run.first_sequence + len(run.events) - 1:
+    if batch.signature.sequence != batch.first_sequence + len(batch.events) - 1:
         raise InvalidWrite(f"invalid event batch for {stream}: the signature is not for the last sequence number")
-    if (size_bytes := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
-        raise InvalidWrite(f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_RUN_BYTES})")
+    if (size_bytes := sum(map(len, batch.events[:]))) > MAX_BATCH_BYTES:
+        raise InvalidWrite(f"event batch for {stream} is too large ({size_bytes} bytes, limit {MAX_BATCH_BYTES})")
 
 
-def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:
-    """Returns the part of a run after sequence number `after_sequence`."""
-    if run.first_sequence > after_sequence:
-        return run
-    return event_pb2.Run(
-        stream=run.stream,
+def trim_batch(batch: event_pb2.EventBatch, after_sequence: int) -> event_pb2.EventBatch:
+    """Returns the part of a batch after sequence number `after_sequence`."""
+    if batch.first_sequence > after_sequence:
+        return batch
+    return event_pb2.EventBatch(
+        stream=batch.stream,
         first_sequence=after_sequence + 1,
-        events=run.events[after_sequence + 1 - run.first_sequence :],
-        signature=run.signature,
-        removed_hlc=run.removed_hlc,
-        arrivals=run.arrivals,
+        events=batch.events[after_sequence + 1 - batch.first_sequence :],
+        signature=batch.signature,
+        removed_hlc=batch.removed_hlc,
+        arrivals=batch.arrivals,
     )

@@ -21,13 +21,13 @@ from federation.writes.proposal import EVENT_OVERHEAD_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
 
 
-def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
-    """Stores an event run from the peer's fork, and returns the offset of the commit.
+def adopt(proposal: Proposal, batch: event_pb2.EventBatch, peer: str) -> int:
+    """Stores an event batch from the peer's fork, and returns the offset of the commit.
 
-    The run takes effect when the local stream is truncated.
+    The batch takes effect when the local stream is truncated.
     """
-    proposal.repair.adopted.add(run=run, peer=peer)
-    proposal.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
+    proposal.repair.adopted.add(batch=batch, peer=peer)
+    proposal.size += batch.ByteSize() + EVENT_OVERHEAD_BYTES
     return proposal.state.next_offset
 
 
@@ -127,14 +127,14 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
     )
     truncations, event_count = state.validity.truncations, 0
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(state.controller)
-    for run, dropped_by in truncations.runs(commit):
-        stream = stream_from_message(run.stream)
+    for batch, dropped_by in truncations.batches(commit):
+        stream = stream_from_message(batch.stream)
         if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
         if stream.origin.incarnation <= revoked_incarnation:
             continue  # The new key would make void events valid again.
         common_sequence = truncations.last_in_common(stream, truncation_offset)
-        for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+        for sequence, encoded_event in enumerate(batch.events, batch.first_sequence):
             event_count += 1
             if event_count <= already_reappended:
                 continue

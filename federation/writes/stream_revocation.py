@@ -98,10 +98,10 @@ def last_valid_position(stream_state: StreamState) -> Position:
     If the stream is already revoked, the hash is empty, and `build_revocation` copies it from the earlier revocation.
     """
     if stream_state.waiting:
-        first_run, applied = stream_state.waiting[0], stream_state.applied
-        if applied >= first_run.first_sequence:
+        first_batch, applied = stream_state.waiting[0], stream_state.applied
+        if applied >= first_batch.first_sequence:
             return applied, stream_state.get_chain_hash(applied, b"") or b""
-        return first_run.first_sequence - 1, first_run.previous_hash
+        return first_batch.first_sequence - 1, first_batch.previous_hash
     if stream_state.applied < stream_state.received:
         return stream_state.applied, b""
     return stream_state.received, stream_state.chain_hash

@@ -120,8 +120,8 @@ def find_missing_transfer(state: FederationState, stream: StreamId) -> authority
     table, progress = state.authority, state.streams[stream]
     if progress.waiting_reason != "TERM_UNKNOWN":
         return None
-    run = progress.waiting[0]
-    write = run.writes[progress.applied + 1 - run.first_sequence]
+    batch = progress.waiting[0]
+    write = batch.writes[progress.applied + 1 - batch.first_sequence]
     path = table.get_path(stream.domain) or ()
     for domain, counter in zip(path, write.term if write else (), strict=False):
         if counter > table.highest_terms[domain]:

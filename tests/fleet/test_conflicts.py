@@ -253,8 +253,8 @@ def test_a_compacted_common_version_is_reported(
 
     async def read_compacted(*arguments: Any) -> Any:
         commits = await read_commits(*arguments)
-        for run in (run for commit in commits for run in commit.runs):
-            run.events[:] = [PRUNED_EVENT if b"depot" in raw else raw for raw in run.events]
+        for batch in (batch for commit in commits for batch in commit.batches):
+            batch.events[:] = [PRUNED_EVENT if b"depot" in raw else raw for raw in batch.events]
         return commits
 
     monkeypatch.setattr(Replica, "read_commits", read_compacted)

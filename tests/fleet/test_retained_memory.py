@@ -40,7 +40,7 @@ LIMITS = {
     "controller.replica.retention.SEGMENTS_PER_JOB": 2,
     "controller.replica.retention._DAY_MS": 1000,
     "federation.events.codec.VALIDATION_CACHE_SIZE": 2,
-    "federation.rules.stream_index.RUNS_PER_PAGE": 1,
+    "federation.rules.stream_index.BATCHES_PER_PAGE": 1,
     "federation.state.applied.MAX_AUDITS_IN_MEMORY": 2,
     "federation.state.commands.MAX_CACHED_BYTES": 4096,
     "federation.sync.verification.HISTORY_SIZE": 8,

@@ -145,9 +145,11 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     theft.commit(fleet, root, exclude_zone)
     stolen = theft.replica_of(root)
     # An honest root sends nothing to a retired child, so deliver the events as a modified root would.
-    runs = [run for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20)) for run in commit.runs]
+    batches = [
+        batch for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20)) for batch in commit.batches
+    ]
     with pytest.raises(WriteOutcomeUnknown):  # The revocation makes the zone replay its log.
-        theft.commit(fleet, zone, lambda proposal: [proposal.receive(root.id, run) for run in runs])
+        theft.commit(fleet, zone, lambda proposal: [proposal.receive(root.id, batch) for batch in batches])
     fleet.advance(seconds=5)
     assert theft.replica_of(zone).signing_blocked
     root.stop()

@@ -12,7 +12,7 @@ from controller.fleet.trust import read_domain_trust
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import KEY_GRANT
-from federation.events.chain import build_signed_runs
+from federation.events.chain import build_signed_batches
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.ancestor_keys import AncestorKeys
 from souverix.trust.ca import IssuingCa
@@ -31,7 +31,7 @@ def test_region_cannot_occupy_the_position_of_its_revocation(fleet: Fleet, is_ro
     [write] = state.siblings(Key("region", f"controllers/{region.id}", KEY_GRANT))
     stream = StreamId("region", write.origin, Lane.CONTROL)
     forged = write._replace(sequence=state.received(stream) + 1)
-    [(run, _)] = build_signed_runs(Ed25519Signer.generate(), stream, state.chain_hash(stream), [forged], b"")
+    [(run, _)] = build_signed_batches(Ed25519Signer.generate(), stream, state.chain_hash(stream), [forged], b"")
     # A zone that does not know the root yet stores any run.
     with nullcontext() if is_root_known else mock.patch.object(AncestorKeys, "admit"):
         theft.commit(fleet, zone, lambda proposal: proposal.receive(region.id, run))

@@ -1,4 +1,4 @@
-"""Hostile input: sends thousands of damaged and forged bundles, runs, SBOMs, envelopes, certificates, streams of
+"""Hostile input: sends thousands of damaged and forged bundles, batches, SBOMs, envelopes, certificates, streams of
 nodes, and tokens.
 
 They are made from valid input with random faults (seeded), and by hand. None of them may crash the receiver, be
@@ -20,11 +20,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from tests.hostile.batches import batches
 from tests.hostile.bundles import bundles
 from tests.hostile.documents import certificates, chains, envelopes, requests, sboms
 from tests.hostile.mutations import mutated
 from tests.hostile.newcomers import newcomers
-from tests.hostile.runs import runs
 from tests.hostile.streams import buffered_reports, returning_nodes
 from tests.hostile.tokens import peoples_tokens
 from tools.benchmarks.report import report, rounded, say
@@ -79,7 +79,7 @@ class Kind(NamedTuple):
 
 KINDS: Mapping[str, Kind] = {
     "bundle": Kind(bundles, 2_000),
-    "run": Kind(runs, 2_500),
+    "batch": Kind(batches, 2_500),
     "sbom": Kind(sboms, 1_500),
     "envelope": Kind(envelopes, 2_000),
     "certificate": Kind(certificates, 1_500),

@@ -139,10 +139,10 @@ class Fleet:
             chain = ChainVerifier(0)
             commits = [event_pb2.Commit.FromString(chain.verify_next(*row)[1]) for row in rows]
         found: dict[int, list[int]] = {}
-        for run in (run for commit in commits for run in commit.runs):
-            for event in map(event_pb2.Event.FromString, run.events):
+        for batch in (batch for commit in commits for batch in commit.batches):
+            for event in map(event_pb2.Event.FromString, batch.events):
                 if event.report_sequence and event.subject == f"nodes/{NODE}":
-                    found.setdefault(run.stream.lane, []).append(event.report_sequence)
+                    found.setdefault(batch.stream.lane, []).append(event.report_sequence)
         return found
 
 

@@ -57,7 +57,7 @@ class Commands:
         #: (exporter, recipient) -> what the recipient has, according to its last bundle.
         self._held: dict[tuple[str, str], dict[StreamId, int]] = {}
         self._command = ""
-        self._forged = event_pb2.Run()
+        self._forged = event_pb2.EventBatch()
 
     def run(self, script: str) -> str:
         """Runs commands, one per line, and returns what happened. One second passes before each."""
@@ -265,7 +265,7 @@ class Commands:
         *domain, kind, name = subject.split("/")
         return domain[0] if domain else self._controllers[at].identity.domain, f"{kind}/{name}"
 
-    # Keys, and runs without effect.
+    # Keys, and batches without effect.
 
     def change_key(self, at: str) -> None:
         """`change-key zone-a1`: a controller receives the grant for its next key, and retires the old one."""
@@ -289,19 +289,19 @@ class Commands:
         above.expel(name, ends)
 
     def forge(self, at: str, name: str) -> None:
-        """`forge region-a zone-a1`: an intruder sends a controller a run in the name of a child."""
+        """`forge region-a zone-a1`: an intruder sends a controller a batch in the name of a child."""
         stream = StreamId(name, self._controllers[name].identity.origin, Lane.CONTROL)
         number = self._controllers[at].state.received(stream) + 1
         signed = sign_chain(Ed25519Signer.generate(), stream, number, b"not the hash of these events")
         signed.key_id = self._controllers[name].signer.key_id
-        run = self._forged = event_pb2.Run(
+        batch = self._forged = event_pb2.EventBatch(
             stream=stream_to_message(stream), first_sequence=number, events=[b""], signature=signed
         )
-        self._output.tell(f"intruder -> {at}", f"runs {words.events_in([run])}")
-        self._controllers[at].submit(lambda proposal: proposal.receive(name, run))
+        self._output.tell(f"intruder -> {at}", f"batches {words.events_in([batch])}")
+        self._controllers[at].submit(lambda proposal: proposal.receive(name, batch))
 
     def discard(self, at: str) -> None:
-        """`discard region-a`: a controller decides to discard the forged run."""
+        """`discard region-a`: a controller decides to discard the forged batch."""
         decide(self._controllers[at], self._forged, controller_pb2.BATCH_DECISION_DISCARD)
 
     # Backups, restarts and bundles.
@@ -348,21 +348,21 @@ class Commands:
         exporter, importer = self._controllers[at], self._controllers[to]
         scope, back = self._scope(at, to), self._scope(to, at)
         selection = BundleSelection(exporter.state, scope.is_sent, self._held.get((at, to), {}))
-        runs: list[event_pb2.Run] = []
+        batches: list[event_pb2.EventBatch] = []
         while (reading := selection.next_read()) is not None:
             selection.add_commits(reading, [exporter.read(reading.first_offset)])
-            runs += selection.runs()
+            batches += selection.batches()
         number, count = map(int, volume.split("/"))
-        runs = runs[len(runs) * (number - 1) // count : len(runs) * number // count]
-        self._output.tell(f"{at} => {to}", f"volume {volume}: {words.events_in(runs) or 'no events'}")
+        batches = batches[len(batches) * (number - 1) // count : len(batches) * number // count]
+        self._output.tell(f"{at} => {to}", f"volume {volume}: {words.events_in(batches) or 'no events'}")
         follower = BundleChecker(back)
-        for run in runs:
-            follower.classify(run)
+        for batch in batches:
+            follower.classify(batch)
         if follower.missing:
             missing = ", ".join(words.events(*each) for each in follower.missing.values())
             importer.tell(f"takes nothing, because events are missing: {missing}")
             return
-        importer.submit(lambda proposal: [proposal.receive(at, run) for run in runs])
+        importer.submit(lambda proposal: [proposal.receive(at, batch) for batch in batches])
         self._held[to, at] = clamp_peer_positions(stream_positions(exporter.state, scope.is_accepted), importer.state)
 
     def _scope(self, at: str, peer: str) -> LinkScope:

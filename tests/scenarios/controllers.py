@@ -90,7 +90,7 @@ class Controller(MemoryController):
         if len(self.commits) == end:
             return value
         me = self.identity.origin
-        own = [r for r in self.commits[end].runs if (r.stream.controller, r.stream.incarnation) == me]
+        own = [r for r in self.commits[end].batches if (r.stream.controller, r.stream.incarnation) == me]
         if own:
             self.tell(f"writes {words.events_in(own)}")
         if self.state is not before:
@@ -163,8 +163,8 @@ class End(Side):
         self.carry_out(self.session.on_open(self.now_ms, self.clock))
 
     def ingest(self, effect: Ingest) -> None:
-        """Receives runs, and prints them."""
-        self.owner.output.tell(self._link, f"runs {words.events_in(effect.runs)}")
+        """Receives batches, and prints them."""
+        self.owner.output.tell(self._link, f"batches {words.events_in(effect.batches)}")
         super().ingest(effect)
 
     def must_begin_anew(self) -> bool:

@@ -42,10 +42,10 @@ def events(stream: StreamId, first: int, last: int) -> str:
     return f"{stream.domain}/{stream.lane.name.lower()} {numbers}{by}"
 
 
-def events_in(runs: Iterable[event_pb2.Run]) -> str:
-    """Describes the events of runs."""
+def events_in(batches: Iterable[event_pb2.EventBatch]) -> str:
+    """Describes the events of batches."""
     return ", ".join(
-        events(stream_from_message(run.stream), run.first_sequence, run.signature.sequence) for run in runs
+        events(stream_from_message(batch.stream), batch.first_sequence, batch.signature.sequence) for batch in batches
     )
 
 
@@ -82,6 +82,6 @@ def records(state: FederationState) -> Iterator[tuple[object, tuple[str, object]
     """Returns all records of a state, in effect or not: what identifies them, their text and their events."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)
-    for run in find_unapplied_batches(state):
-        name = events(stream_from_message(run.stream), run.first_sequence, run.last_sequence)
-        yield run.name, (f"{name}: no effect, {run.reason}", None)
+    for batch in find_unapplied_batches(state):
+        name = events(stream_from_message(batch.stream), batch.first_sequence, batch.last_sequence)
+        yield batch.name, (f"{name}: no effect, {batch.reason}", None)

@@ -21,7 +21,7 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import FormerDomain, RejectedGrant, RetirementNotice, Signals, UnknownToParent
 from controller.sync.pending_grants import check_grant_received, describe_missing_grant, describe_rejected_grant
-from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_REVOKED
+from federation.events.aspects import BATCH_DECISION, KEY_GRANT, STREAM_REVOKED
 from federation.events.codec import stream_from_message
 from federation.sync.grants import GrantRejected, read_grant, verify_grant
 from federation.writes.domains import retire_domain
@@ -174,7 +174,7 @@ def require_rejoin_item(zone: Controller) -> None:
     parent, advice = zone.fleet.controller_of_domain[zone.parent_domain], "join with a new token"
     child, state = leader_of(zone), leader_of(parent).state
     grant = child.search(read_grant(child.state, zone.domain, parent.name))
-    if not grant.runs:
+    if not grant.batches:
         _require_site_item(zone, advice, describe_missing_grant(parent.name))
         return
     try:
@@ -241,14 +241,14 @@ def _list_items(check: DomainCheck, at: Controller, domain: str) -> list[Conditi
 
 def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
     """Accepts the events whose key grant was lost or voided, or that a key retirement has missed."""
-    for batch in find_unapplied_batches(leader_of(at).state):
-        stream = batch.stream
+    for unapplied in find_unapplied_batches(leader_of(at).state):
+        stream = unapplied.stream
         progress = leader_of(at).state.streams.get(stream_from_message(stream))
         if stream.domain != domain or progress is None or progress.waiting_reason not in OVERRIDABLE_REASONS:
             continue
-        if batch.chain_hash not in (run.signature.chain_hash.hex() for run in progress.waiting):
+        if unapplied.chain_hash not in (batch.signature.chain_hash.hex() for batch in progress.waiting):
             continue
-        writes = (write for run in progress.waiting for write in run.writes if write)
+        writes = (write for batch in progress.waiting for write in batch.writes if write)
         if not all(
             at.fleet.history.wrote((stream_from_message(stream), w.sequence), w.raw)
             and not w.principal.startswith(THIEF)
@@ -260,21 +260,21 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             domain=domain,
             incarnation=stream.incarnation,
             lane=stream.lane,
-            first_sequence=batch.first_sequence,
-            last_sequence=batch.last_sequence,
-            chain_hash=bytes.fromhex(batch.chain_hash),
+            first_sequence=unapplied.first_sequence,
+            last_sequence=unapplied.last_sequence,
+            chain_hash=bytes.fromhex(unapplied.chain_hash),
             decision=controller_pb2.BATCH_DECISION_ACCEPT,
         )
         command = partial(
             Proposal.write,
             domain=domain,
-            subject=batch.name.replace("unapplied/", "runs/", 1),
-            aspect=RUN_DECISION,
+            subject=unapplied.name.replace("unapplied/", "batches/", 1),
+            aspect=BATCH_DECISION,
             body=decision,
             principal=PRINCIPAL,
         )
         writer = at.fleet.by_name[stream.controller]
-        yield from _ask_parent(at, writer.domain, f"accepts {batch.name}", command)
+        yield from _ask_parent(at, writer.domain, f"accepts {unapplied.name}", command)
 
 
 def _ask_parent(at: Controller, domain: str, description: str, command: Decide) -> Iterator[Action]:

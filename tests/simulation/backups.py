@@ -151,9 +151,9 @@ class Backups:
             if replica.alive:
                 replica.crash()
         requests = controller.log.list_requests()
-        for run in (run for commit in controller.log.commits for run in commit.runs):
-            place = controller.name, stream_from_message(run.stream)
-            self.held_before[place] = max(self.held_before[place], run.signature.sequence)
+        for batch in (batch for commit in controller.log.commits for batch in commit.batches):
+            place = controller.name, stream_from_message(batch.stream)
+            self.held_before[place] = max(self.held_before[place], batch.signature.sequence)
         controller.log.restore(backup.log)
         history.destroyed |= {(each, controller.name) for each in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)

@@ -16,7 +16,7 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.bundle_forks import BundleForkDetector, plan_bundle_truncations
-from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, clamp_peer_positions, stream_positions
+from federation.sync.bundles import BatchStatus, BundleChecker, BundleSelection, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
@@ -60,7 +60,7 @@ class Bundle(NamedTuple):
     sender: Controller
     key_id: str
     manifest: bundle_pb2.Manifest
-    runs: list[event_pb2.Run]
+    batches: list[event_pb2.EventBatch]
 
 
 @dataclass(slots=True)
@@ -153,17 +153,17 @@ def export_bundle(exporter: Replica, receiver: Controller, positions: Mapping[St
     )
     manifest.create_time.FromMilliseconds(sender.wall_ms())
     selection = BundleSelection(state, scope.is_sent, positions, scope.needs_arrival_times)
-    runs: list[event_pb2.Run] = []
+    batches: list[event_pb2.EventBatch] = []
     while (reading := selection.next_read()) is not None:
         selection.add_commits(reading, exporter.commits(reading.first_offset, 64))
-        runs += selection.runs()
+        batches += selection.batches()
     key_id = sender.signer_for(state).key_id
     if sender.parent == receiver.number and receiver.leader is not None:
         # A replacement has its new key from the start. In a planned change, the old key signs until the grant arrives.
         upstream = receiver.leader.state
         if upstream.keys.is_revoked(sender.name, sender.domain, key_id, upstream.authority):
             key_id = sender.find_granted_key(upstream) or key_id
-    return Bundle(sender, key_id, manifest, runs)
+    return Bundle(sender, key_id, manifest, batches)
 
 
 def export_missing(exporter: Replica, importer: Replica) -> Bundle:
@@ -207,7 +207,7 @@ def import_bundle(importer: Replica, bundle: Bundle, done: Callable[[str], None]
 
 def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], str]:
     """Yields the proposals of each step, and returns the import's error or an empty string."""
-    sender, key_id, manifest, runs = bundle
+    sender, key_id, manifest, batches = bundle
     state, scope, ledger = at.state, _scope(at, sender), at.controller.ledger
     if state.keys.has_key(sender.name, key_id) and state.keys.is_revoked(
         sender.name, sender.domain, key_id, state.authority
@@ -223,13 +223,13 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     if streams := at.search(plan_bundle_truncations(state, manifest.rejected_versions)):
         yield [partial(truncate, streams=streams, peer=sender.name)]
         return REPAIRING
-    for run in runs:
-        status = checker.classify(run)
-        at.search(forks.add_run(run))
-        if status is RunStatus.ROLLBACK:
-            forks.record_mismatch(stream_from_message(run.stream))
-        elif status in (RunStatus.FORGED, RunStatus.OUT_OF_SCOPE):
-            if sender in sender.fleet.controllers:  # Only a thief's bundle may have such runs.
+    for batch in batches:
+        status = checker.classify(batch)
+        at.search(forks.add_batch(batch))
+        if status is BatchStatus.ROLLBACK:
+            forks.record_mismatch(stream_from_message(batch.stream))
+        elif status in (BatchStatus.FORGED, BatchStatus.OUT_OF_SCOPE):
+            if sender in sender.fleet.controllers:  # Only a thief's bundle may have such batches.
                 _require_success(status.value)
             return str(status.value)
     if error := (yield from _repair(at, forks, sender.name)):
@@ -241,7 +241,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     if checker.new_events or checker.has_new_collision:
         sender.fleet.history.figures.bundles += 1
         sender.fleet.history.faults.add("air-gap")
-        accepted = [run for run in runs if stream_from_message(run.stream) not in skipped]
+        accepted = [batch for batch in batches if stream_from_message(batch.stream) not in skipped]
         if error := (yield from _apply(scope, accepted)):
             return error
     positions = clamp_peer_positions(manifest.held, state)
@@ -255,8 +255,8 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
 def _repair(at: Replica, forks: BundleForkDetector, peer: str) -> Generator[list[Decide], list[Any], str]:
     search = forks.compare(at.controller.wall_ms())
     result = at.search(search)
-    while isinstance(result, event_pb2.Run):
-        [offset] = yield [partial(adopt, run=result, peer=peer)]
+    while isinstance(result, event_pb2.EventBatch):
+        [offset] = yield [partial(adopt, batch=result, peer=peer)]
         result = at.search(search, offset)
     if result.lost_incarnation:
         at.forgot(result.lost_incarnation)
@@ -271,21 +271,21 @@ def _repair(at: Replica, forks: BundleForkDetector, peer: str) -> Generator[list
     return f"{forks.unresolved[0]} has forked" if forks.unresolved else ""
 
 
-def _apply(scope: LinkScope, runs: list[event_pb2.Run]) -> Generator[list[Decide], list[Any], str]:
-    def receive(run: event_pb2.Run) -> Decide:
-        return lambda p: (stream_from_message(run.stream), receive_on_link(p, scope, run))
+def _apply(scope: LinkScope, batches: list[event_pb2.EventBatch]) -> Generator[list[Decide], list[Any], str]:
+    def receive(batch: event_pb2.EventBatch) -> Decide:
+        return lambda p: (stream_from_message(batch.stream), receive_on_link(p, scope, batch))
 
     def count_upstream_keys() -> int:
         return sum(map(scope.state.keys.count_keys, scope.get_upstream_writers()))
 
-    # A key's grant can follow the runs that need it, so the bundle is read again for as long as it brings new keys.
+    # A key's grant can follow the batches that need it, so the bundle is read again for as long as it brings new keys.
     while True:
         key_count, awaiting_keys = count_upstream_keys(), set[StreamId]()
         proposals = [
-            receive(run)
-            for run in runs
-            if run.signature.sequence > scope.state.received(stream_from_message(run.stream))
-            or not scope.is_unambiguous(run.stream.domain)
+            receive(batch)
+            for batch in batches
+            if batch.signature.sequence > scope.state.received(stream_from_message(batch.stream))
+            or not scope.is_unambiguous(batch.stream.domain)
         ]
         for stream, result in (yield proposals) if proposals else ():
             if result is ReceiveResult.KEY_AWAITED:

@@ -17,10 +17,10 @@ from federation.sync.outbox import ReadLog
 from federation.sync.phases import SyncPhase
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.writes.batch_verification import BatchVerification, verify_batch
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
-from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
 from tests.simulation.network import DOWN, UP, Connection
@@ -252,67 +252,67 @@ class Endpoint:
 
     def _ingest(self, effect: Ingest) -> None:
         peer, scope = self.session.peer, self.session.scope
-        examined = [self._examine(run) for run in effect.runs]
+        examined = [self._examine(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
-            return [receive_on_link(proposal, scope, each.run, each) for each in examined]
+            return [receive_on_link(proposal, scope, each.batch, each) for each in examined]
 
         def answer(results: list[ReceiveResult] | None, error: Exception | None) -> None:
             if not self.open:
                 return
             if results is None:
-                self.close(f"runs were not taken: {error}")
+                self.close(f"batches were not taken: {error}")
                 return
-            streams = [stream_from_message(run.stream) for run in effect.runs]
-            for stream, run, result in zip(streams, effect.runs, results, strict=True):
+            streams = [stream_from_message(batch.stream) for batch in effect.batches]
+            for stream, batch, result in zip(streams, effect.batches, results, strict=True):
                 if result is ReceiveResult.QUARANTINED:
                     self._quarantined.add(stream)
-                    if not self._may_be_refused(stream, run):
+                    if not self._may_be_refused(stream, batch):
                         forged = stream in self.replica.controller.fleet.history.forged
                         raise InvariantViolated(
                             "I11" if forged else "I15",
-                            f"{self.replica.name} refuses an honest run of {stream} by {peer}",
+                            f"{self.replica.name} refuses an honest batch of {stream} by {peer}",
                         )
                 elif result is ReceiveResult.DECLINED:
                     self._quarantined.add(stream)
                 elif result is ReceiveResult.KEY_AWAITED:
                     self._quarantined.add(stream)
-                    self.session.await_key(run.signature.key_id)
+                    self.session.await_key(batch.signature.key_id)
             if any(
                 result is ReceiveResult.GAP and stream not in self._quarantined
                 for stream, result in zip(streams, results, strict=True)
             ):
                 self.replica.controller.gaps += 1
-                self.close("events are missing before a run")
+                self.close("events are missing before a batch")
                 return
             self._perform(self.session.on_ingested(streams, effect.size, self._now()))
 
         self.replica.submit(receive, answer)
 
-    def _may_be_refused(self, stream: StreamId, run: event_pb2.Run) -> bool:
-        """Returns whether a run may be refused: a revocation has closed its stream, a thief has written to it,
+    def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
+        """Returns whether a batch may be refused: a revocation has closed its stream, a thief has written to it,
         or it arrives on a detour, under a key that is not known here yet.
         """
         if stream in self.replica.controller.fleet.history.theft.streams:
             return True
         state = self.replica.state
         limit = state.limit(stream)
-        if limit is not None and run.signature.sequence > limit.last:
+        if limit is not None and batch.signature.sequence > limit.last:
             return True
         if state.validity.restrictions.list_deferring_controllers(stream, state.authority.is_within):
             return True
         if stream.origin.controller in self.replica.controller.fleet.history.forgetful and state.keys.is_replaced(
-            stream, run.signature.key_id, state.authority
+            stream, batch.signature.key_id, state.authority
         ):
-            return True  # A second retirement must cover the run, or the fleet does not converge.
-        return not state.keys.has_key(stream.origin.controller, run.signature.key_id)
+            return True  # A second retirement must cover the batch, or the fleet does not converge.
+        return not state.keys.has_key(stream.origin.controller, batch.signature.key_id)
 
-    def _examine(self, run: event_pb2.Run) -> RunVerification:
+    def _examine(self, batch: event_pb2.EventBatch) -> BatchVerification:
         state = self.replica.state
-        stream = stream_from_message(run.stream)
+        stream = stream_from_message(batch.stream)
         follows = self._chains.get(stream) or state.chain_hash(stream)
-        self._chains[stream] = run.signature.chain_hash
-        return verify_run(stream, run, follows, state.keys, state.decoder)
+        self._chains[stream] = batch.signature.chain_hash
+        return verify_batch(stream, batch, follows, state.keys, state.decoder)
 
     def _close_if_rejected(self, value: None, error: Exception | None) -> None:
         if isinstance(error, PeerError) and self.open:
@@ -330,10 +330,10 @@ class Endpoint:
         if isinstance(outcome, sync_pb2.FindFork):
             self._perform([Send(sync_pb2.Frame(find_fork=outcome))])
             return
-        if isinstance(outcome, sync_pb2.ShowRun):
-            self._perform([Send(sync_pb2.Frame(show_run=outcome))])
+        if isinstance(outcome, sync_pb2.ShowBatch):
+            self._perform([Send(sync_pb2.Frame(show_batch=outcome))])
             return
-        if isinstance(outcome, event_pb2.Run):
+        if isinstance(outcome, event_pb2.EventBatch):
             self.replica.submit(lambda p: adopt(p, outcome, self.session.peer), lambda at, _: self._compare(at))
             return
         self._comparing = None
@@ -370,11 +370,11 @@ class Endpoint:
             self._perform([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
-        elif frame.HasField("show_run"):
-            shown = read_on(fork_search.answer_show_run(state, frame.show_run), self._read_commit)
-            self._perform([Send(sync_pb2.Frame(run_shown=shown))])
-        elif frame.HasField("run_shown"):
-            self._compare(frame.run_shown)
+        elif frame.HasField("show_batch"):
+            shown = read_on(fork_search.answer_show_batch(state, frame.show_batch), self._read_commit)
+            self._perform([Send(sync_pb2.Frame(batch_shown=shown))])
+        elif frame.HasField("batch_shown"):
+            self._compare(frame.batch_shown)
         elif frame.HasField("truncate"):
             streams = read_on(fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit)
             peer = self.session.peer

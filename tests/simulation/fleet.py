@@ -192,14 +192,14 @@ class Controller:
             self.dial_soon()
 
     def note_receipts(self, built: BuiltCommit) -> None:
-        """At the root: records the latest timestamp that a correct clock could have had when a run arrived (I7)."""
+        """At the root: records the latest timestamp that a correct clock could have had when a batch arrived (I7)."""
         if self.parent is not None:
             return
-        for run, commit in self.log.runs_added_by(built.commit):
+        for batch, commit in self.log.batches_added_by(built.commit):
             bound = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
-            stream = stream_from_message(run.stream)
+            stream = stream_from_message(batch.stream)
             if stream.origin.controller != self.name:
-                self.fleet.history.note_received_at_root(stream, run, bound)
+                self.fleet.history.note_received_at_root(stream, batch, bound)
 
     # Sessions with the parent.
 

@@ -147,9 +147,9 @@ class History:
     doubtful: Counter[tuple[str, str]] = field(default_factory=Counter)
     #: (domain, since) -> the one master that its authority records name.
     masters: dict[tuple[str, Term], str] = field(default_factory=dict)
-    #: Streams with forged runs.
+    #: Streams with forged batches.
     forged: set[StreamId] = field(default_factory=set)
-    #: Limits of effective timestamps, from the time at which the root received the events: last numbers of runs, and
+    #: Limits of effective timestamps, from the time at which the root received the events: last numbers of batches, and
     #: limits.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
     #: For each deletion: the values that its writer had seen.
@@ -165,8 +165,8 @@ class History:
         """A commit by `origin` became durable. `state` is the writer's state before it."""
         overlay: dict[Key, tuple[Write, ...]] = {}
         self.repairs += bool(built.commit.repair.truncations)
-        for (stream, _), run in built.prepared.items():
-            for write in filter(None, run.writes if stream.origin == origin else ()):
+        for (stream, _), batch in built.prepared.items():
+            for write in filter(None, batch.writes if stream.origin == origin else ()):
                 place = (stream, write.sequence)
                 if place in self.writes:
                     if origin.controller not in self.forgetful:
@@ -239,13 +239,13 @@ class History:
         written = [*self.rewritten.get(place, ()), self.writes.get(place)]
         return any(write is not None and write.raw == raw for write in written)
 
-    def note_received_at_root(self, stream: StreamId, run: event_pb2.Run, bound: int) -> None:
-        """The root received a run. `bound` is the highest timestamp that correct clocks could have given it (I7)."""
+    def note_received_at_root(self, stream: StreamId, batch: event_pb2.EventBatch, bound: int) -> None:
+        """The root received a batch. `bound` is the highest timestamp that correct clocks could have given it (I7)."""
         lasts, bounds = self.received_at_root.setdefault(stream, ([], []))
-        while lasts and lasts[-1] >= run.first_sequence:  # The root's log was restored from a backup.
+        while lasts and lasts[-1] >= batch.first_sequence:  # The root's log was restored from a backup.
             lasts.pop()
             bounds.pop()
-        lasts.append(run.signature.sequence)
+        lasts.append(batch.signature.sequence)
         bounds.append(bound)
 
     def bound_at_root(self, stream: StreamId, sequence: int) -> int | None:

@@ -1,4 +1,4 @@
-"""Key changes, revoked controllers and forged runs."""
+"""Key changes, revoked controllers and forged batches."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ REPLACED = 0.8
 
 
 class Intrigue:
-    """What operators do with keys, and intruders with runs."""
+    """What operators do with keys, and intruders with batches."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -91,7 +91,7 @@ class Intrigue:
         world.chance.choice(masters).submit(grant, lambda *_: None)
 
     def forge(self) -> None:
-        """An intruder sends a forged run from a controller to its parent."""
+        """An intruder sends a forged batch from a controller to its parent."""
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.controllers[1:])
         assert child.parent is not None
@@ -112,8 +112,8 @@ class Intrigue:
 
         replica.submit(receive, done)
 
-    def _forged(self, state: FederationState, child: Controller) -> event_pb2.Run | None:
-        """Returns a run that continues a stream, with no key, another controller's key, or an old one."""
+    def _forged(self, state: FederationState, child: Controller) -> event_pb2.EventBatch | None:
+        """Returns a batch that continues a stream, with no key, another controller's key, or an old one."""
         world = self._world
         stream, signer = world.chance.choice(
             [
@@ -143,7 +143,9 @@ class Intrigue:
         made = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             made.key_id = child.signer_for(state).key_id
-        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=made)
+        return event_pb2.EventBatch(
+            stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=made
+        )
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))

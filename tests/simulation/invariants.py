@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from federation.events.aliases import find_alias
-from federation.events.aspects import RUN_DECISION
+from federation.events.aspects import BATCH_DECISION
 from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
@@ -482,12 +482,12 @@ def _find_actionable_conflicts(state: FederationState) -> set[str]:
 
 
 def _find_reordered_conflicts(live: FederationState, fresh: FederationState) -> set[str]:
-    """Returns the past conflicts that need no action, in subtrees with a run decision that only one state preloaded.
+    """Returns the past conflicts that need no action, in subtrees with a batch decision that only one state preloaded.
 
     A preloaded decision unblocks its stream earlier, so other values are briefly concurrent.
     """
-    left, right = (each.validity.preloaded.records.get(RUN_DECISION, set()) for each in (live, fresh))
-    domains = {decision_stream(RUN_DECISION.message.FromString(body)).domain for body in left ^ right}
+    left, right = (each.validity.preloaded.records.get(BATCH_DECISION, set()) for each in (live, fresh))
+    domains = {decision_stream(BATCH_DECISION.message.FromString(body)).domain for body in left ^ right}
     affected = {
         conflict_id
         for state in (live, fresh)

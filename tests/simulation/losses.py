@@ -24,14 +24,14 @@ from tests.simulation.world import InvariantViolated
 
 
 def iter_writes(commits: Iterable[event_pb2.Commit], lane: Lane | None = None) -> Iterator[tuple[StreamId, Write]]:
-    """Yields the events in the runs of some commits, optionally only those of one lane."""
+    """Yields the events in the batches of some commits, optionally only those of one lane."""
     decoder = EventDecoder()
     for commit in commits:
-        for run in commit.runs:
-            if lane is not None and run.stream.lane != int(lane):
+        for batch in commit.batches:
+            if lane is not None and batch.stream.lane != int(lane):
                 continue
-            stream = stream_from_message(run.stream)
-            for write in filter(None, decoder.decode_run(stream, run, run.events[:])):
+            stream = stream_from_message(batch.stream)
+            for write in filter(None, decoder.decode_batch(stream, batch, batch.events[:])):
                 yield stream, write
 
 

@@ -8,7 +8,7 @@ from federation.events.chain import Verifier, is_pruned
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.restrictions import KnownInvalidations
-from federation.rules.streams import ReceivedRun
+from federation.rules.streams import ReceivedBatch
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
@@ -44,26 +44,26 @@ class ObservedState(FederationState):
         self,
         offset: int,
         commit: event_pb2.Commit,
-        prepared_runs: dict[tuple[StreamId, int], ReceivedRun] | None = None,
+        prepared_batches: dict[tuple[StreamId, int], ReceivedBatch] | None = None,
     ) -> AppliedCommit:
         """Applies a commit, and checks the resulting digests."""
-        applied = super().apply(offset, commit, prepared_runs)
+        applied = super().apply(offset, commit, prepared_batches)
         self._history.digests.check_commit(self, applied, self._removed)
         return applied
 
-    def _append_run(
+    def _append_batch(
         self,
         stream: StreamId,
-        run: event_pb2.Run,
-        decoded: ReceivedRun,
+        batch: event_pb2.EventBatch,
+        decoded: ReceivedBatch,
         commit: event_pb2.Commit,
         applied: AppliedCommit,
     ) -> None:
         self._removed.update(
-            (stream, number) for number, event in enumerate(run.events, run.first_sequence) if is_pruned(event)
+            (stream, number) for number, event in enumerate(batch.events, batch.first_sequence) if is_pruned(event)
         )
         self.theft.note_stored(decoded.writes)
-        super()._append_run(stream, run, decoded, commit, applied)
+        super()._append_batch(stream, batch, decoded, commit, applied)
 
     def _merge_fast_path(self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit) -> Iterator[Write]:
         writes = list(writes)

@@ -13,18 +13,18 @@ from unittest.mock import patch
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
 import controller.pki.storage_cipher as cipher_module
+import federation.state.batch_applier as progress_module
 import federation.state.moves as move_records_module
-import federation.state.run_applier as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
 import federation.sync.handshake as handshake_module
 import federation.sync.name_claims as name_claims_module
+import federation.writes.batch_verification as verification_module
 import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.placement as placement_module
 import federation.writes.receive as receive_module
-import federation.writes.run_verification as verification_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
 from controller.features.rollouts import next_record as run_module
@@ -44,8 +44,8 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
+from federation.state.batch_applier import BatchApplier
 from federation.state.conflicts import ConflictLedger
-from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
 from federation.state.voided_events import VoidedEvents
@@ -150,9 +150,9 @@ def _crash_losing_last_commit(original: Callable[..., Any]) -> Callable[..., Any
         log = replica.controller.log
         if log.commits:
             log.data.pop()
-            for run in log.commits.pop().runs:
-                stream = stream_from_message(run.stream)
-                log.durable[stream] = run.first_sequence - 1
+            for batch in log.commits.pop().batches:
+                stream = stream_from_message(batch.stream)
+                log.durable[stream] = batch.first_sequence - 1
 
     return crash
 
@@ -210,8 +210,8 @@ def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
-    def evaluate(peer: str, stream: Any, run: Any, state: FederationState, reason: str) -> Any:
-        return original(peer, stream, run, state, reason)._replace(result=ReceiveResult.QUARANTINED)
+    def evaluate(peer: str, stream: Any, batch: Any, state: FederationState, reason: str) -> Any:
+        return original(peer, stream, batch, state, reason)._replace(result=ReceiveResult.QUARANTINED)
 
     return evaluate
 
@@ -231,10 +231,10 @@ def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _apply_last_twice(original: Callable[..., Any]) -> Callable[..., Any]:
-    def bring(progress: Any, stream: Any, held: Any, run: Any, applied: Any, merges: Any) -> Any:
-        reason = original(progress, stream, held, run, applied, merges)
-        if not reason and run.writes[-1]:
-            merges.single(stream, run.writes[-1], applied)
+    def bring(progress: Any, stream: Any, held: Any, batch: Any, applied: Any, merges: Any) -> Any:
+        reason = original(progress, stream, held, batch, applied, merges)
+        if not reason and batch.writes[-1]:
+            merges.single(stream, batch.writes[-1], applied)
         return reason
 
     return bring
@@ -257,9 +257,9 @@ def _audit_only_here(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _remove_current_values(original: Callable[..., Any]) -> Callable[..., Any]:
-    def look_at(superseded: Any, stream: Any, run: Any, time_ms: int) -> None:
-        original(superseded, stream, run, time_ms)
-        superseded.events.setdefault(stream, set()).add(run.signature.sequence)
+    def look_at(superseded: Any, stream: Any, batch: Any, time_ms: int) -> None:
+        original(superseded, stream, batch, time_ms)
+        superseded.events.setdefault(stream, set()).add(batch.signature.sequence)
 
     return look_at
 
@@ -278,8 +278,8 @@ def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]
     )
 
 
-def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda chain_hash, run: any(map(is_pruned, run.events)) or original(chain_hash, run)
+def _trust_pruned_batches(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda chain_hash, batch: any(map(is_pruned, batch.events)) or original(chain_hash, batch)
 
 
 #: Bugs that only remove a second protection, and are never planted alone.
@@ -297,8 +297,8 @@ PLANTED: dict[str, PlantedBug] = {
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
-    "current-values-removed": PlantedBug("I3", SupersededEventFinder, "_scan_run", _remove_current_values),
-    "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
+    "current-values-removed": PlantedBug("I3", SupersededEventFinder, "_scan_batch", _remove_current_values),
+    "grants-unchecked": PlantedBug("I4", progress_module, "check_batch", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug("I5", transfers_module, "next_authority_record", _transfer_under_the_same_term),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
@@ -310,7 +310,7 @@ PLANTED: dict[str, PlantedBug] = {
     "timestamp-caps-ignored": PlantedBug("I7", TimestampCaps, "effective_hlc", _ignore_timestamp_caps),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "handle_clock_regression", _always(None)),
-    "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),
+    "apply-twice": PlantedBug("I9", BatchApplier, "_apply_batch", _apply_last_twice),
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
@@ -318,7 +318,7 @@ PLANTED: dict[str, PlantedBug] = {
     "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
     "revoked-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
-    "versions-refused": PlantedBug("I15", receive_module, "_classify_mismatched_run", _refuse_other_versions),
+    "versions-refused": PlantedBug("I15", receive_module, "_classify_mismatched_batch", _refuse_other_versions),
     "detours-open": PlantedBug(
         "I11", receive_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
     ),
@@ -379,10 +379,10 @@ PLANTED: dict[str, PlantedBug] = {
     "theft-not-undone": PlantedBug("I40", ValidityChecker, "_has_invalid_events", _always(False)),
     "thief-follows-node": PlantedBug("I41", placement_module, "_may_copy_late", _always(True)),
     "thief-reclaims-node": PlantedBug("I41", node_chains_module, "_has_left_subtree", _always(False)),
-    "pruned-runs-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_runs),
+    "pruned-batches-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_batches),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
-    "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),
+    "never-judged-again": PlantedBug("I15", BatchApplier, "advance", _leave_blocked),
 }
 
 

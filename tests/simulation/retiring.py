@@ -67,13 +67,13 @@ class Retiring:
         if (offset is not None) != (child.is_dismissed and not child.is_linked) and not child.has_left:
             _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
         for data in parent.log.data[offset + 1 :] if offset is not None else ():
-            for run in parent.parse(data).runs:
-                stream = stream_from_message(run.stream)
+            for batch in parent.parse(data).batches:
+                stream = stream_from_message(batch.stream)
                 writer = self._fleet.by_name[stream.origin.controller]
                 # A restored parent gets back from upstream what it had accepted before the retirement.
                 is_recovered = (
                     parent.parent is not None
-                    and run.signature.sequence <= self._fleet.backups.held_before[parent.name, stream]
+                    and batch.signature.sequence <= self._fleet.backups.held_before[parent.name, stream]
                 )
                 if child in (writer, *self._above(writer)) and not is_recovered:
                     _fail(f"{parent.name} took {stream} after {child.domain} was retired")

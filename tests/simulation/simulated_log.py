@@ -46,16 +46,16 @@ class SimulatedLog:
             raise InvariantViolated("I6", f"{self.controller}: a replica fenced at {token} appended under {self.token}")
         self.commits.append(built.commit)
         self.data.append(built.data)
-        for run, _ in self.runs_added_by(built.commit):
-            stream = stream_from_message(run.stream)
-            self.durable[stream] = max(run.signature.sequence, self.durable.get(stream, 0))
+        for batch, _ in self.batches_added_by(built.commit):
+            stream = stream_from_message(batch.stream)
+            self.durable[stream] = max(batch.signature.sequence, self.durable.get(stream, 0))
         return True
 
     def shorten(self, first: int, commits: list[event_pb2.Commit]) -> None:
         """Replaces the commits from the offset `first` on by commits that lack old events."""
         end = first + len(commits)
         self.complete += [
-            old for old, new in zip(self.commits[first:end], commits, strict=True) if old.runs != new.runs
+            old for old, new in zip(self.commits[first:end], commits, strict=True) if old.batches != new.batches
         ]
         self.commits[first:end] = commits
         self.data[first:end] = [commit.SerializeToString() for commit in commits]
@@ -74,20 +74,20 @@ class SimulatedLog:
         return {
             event_pb2.Event.FromString(event).request_id
             for commit in (*self.commits, *self.complete)
-            for run in commit.runs
-            if run.stream.controller == self.controller
-            for event in run.events
+            for batch in commit.batches
+            if batch.stream.controller == self.controller
+            for event in batch.events
         }
 
-    def runs_added_by(self, commit: event_pb2.Commit) -> list[tuple[event_pb2.Run, event_pb2.Commit]]:
-        """Returns a commit's runs and those that its truncations adopt, each with the commit in which it arrived."""
-        return [(run, commit) for run in commit.runs] + [
-            (adopted.run, earlier)
+    def batches_added_by(self, commit: event_pb2.Commit) -> list[tuple[event_pb2.EventBatch, event_pb2.Commit]]:
+        """Returns a commit's batches and those that its truncations adopt, each with the commit in which it arrived."""
+        return [(batch, commit) for batch in commit.batches] + [
+            (adopted.batch, earlier)
             for truncation in commit.repair.truncations
             if truncation.HasField("adopted_offset")
             for earlier in self.commits[truncation.adopted_offset : commit.offset]
             for adopted in earlier.repair.adopted
-            if adopted.peer == commit.repair.peer and adopted.run.stream == truncation.stream
+            if adopted.peer == commit.repair.peer and adopted.batch.stream == truncation.stream
         ]
 
     def _is_fenced(self, token: int) -> bool:

@@ -213,8 +213,8 @@ def test_an_unreachable_catch_up_target_is_replaced(cause: str) -> None:
     leader, parent = leader_of(region), leader_of(story.root)
     # The root answers the restore record before it has received the later events.
     for commit in leader.commits(backup.end, 1):
-        for run in commit.runs:
-            parent.submit(partial(Proposal.receive, peer=region.name, run=run), lambda *_: None)
+        for batch in commit.batches:
+            parent.submit(partial(Proposal.receive, peer=region.name, batch=batch), lambda *_: None)
     story.wait()
 
     story.reconnect(region)
@@ -303,8 +303,8 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
     story.disconnect(region)
     story.replace(region, zone)
     story.rename_node(zone, "with a key that the root never learns of")
-    [run] = leader_of(zone).commits(len(zone.log.commits) - 1, 1)[0].runs
-    story.submit(root, lambda p: p.receive(region.name, run))
+    [batch] = leader_of(zone).commits(len(zone.log.commits) - 1, 1)[0].batches
+    story.submit(root, lambda p: p.receive(region.name, batch))
     assert leader_of(root).state.blocked
 
     retirement = authority_pb2.Retirement(domain=region.domain, reason="closed")

@@ -16,7 +16,7 @@ from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import MAX_TTL_MS
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
-from federation.state.run_applier import RunApplier
+from federation.state.batch_applier import BatchApplier
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
@@ -329,13 +329,13 @@ def test_new_tag_does_not_assign_a_paused_revision(story: Story) -> None:
 def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
     """A move does not wait for the destination."""
     story.roll_out(DEFAULTS, {"sip.version": 1}, staged=False)
-    advance, destination = RunApplier.advance, story.replica(B).state.controller
+    advance, destination = BatchApplier.advance, story.replica(B).state.controller
 
-    def delay_root_events(progress: RunApplier, stream: Any, *arguments: Any) -> None:
+    def delay_root_events(progress: BatchApplier, stream: Any, *arguments: Any) -> None:
         if (progress.controller, stream.domain) != (destination, ROOT):
             advance(progress, stream, *arguments)
 
-    with patch.object(RunApplier, "advance", delay_root_events):
+    with patch.object(BatchApplier, "advance", delay_root_events):
         story.users.edit(SIP, {"sip.version": 2}, staged=False)
         story.run_until(lambda: restarts(story.a) == [1, 2])
         story.users.move(story.a, B)

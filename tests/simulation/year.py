@@ -173,11 +173,11 @@ class Year:
         """
         decoder, left = EventDecoder(), Counter[tuple[StreamId, str]]()
         for commit in controller.log.commits:
-            for run in commit.runs:
-                stream = stream_from_message(run.stream)
+            for batch in commit.batches:
+                stream = stream_from_message(batch.stream)
                 if stream in state.validity.truncations:
                     continue
-                for write in decoder.decode_run(stream, run, run.events[:]):
+                for write in decoder.decode_batch(stream, batch, batch.events[:]):
                     if write is None or write.aspect not in REPORTED_ASPECTS:
                         continue
                     if self._is_old(stream, write.event(), write.aspect, commit.time_ms):
@@ -192,7 +192,7 @@ class Year:
 def size_of(state: FederationState) -> int:
     """Returns how many elements all collections of a state have.
 
-    Arrays and stream indexes do not count: an index has an entry for each run, and only a store evicts its pages.
+    Arrays and stream indexes do not count: an index has an entry for each batch, and only a store evicts its pages.
     Neither do ring buffers, which are bounded but can take more than a simulated year to fill.
     """
     # The simulation notes more in the same object.

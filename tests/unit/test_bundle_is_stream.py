@@ -1,7 +1,7 @@
 """I14: bundle sync and network sync produce the same state for simulated fleet histories.
 
-Two empty observers take the place of a child. The first receives the parent's event runs as it would over a link. The
-second receives several exports, split into small segments, reordered and sometimes duplicated. It imports each file
+Two empty observers take the place of a child. The first receives the parent's event batches as it would over a link.
+The second receives several exports, split into small segments, reordered and sometimes duplicated. It imports each file
 only when all preceding events are present.
 """
 
@@ -20,7 +20,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, Lane, StreamId
 from federation.state.state import FederationState
-from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus
+from federation.sync.bundles import BatchStatus, BundleChecker, BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -39,7 +39,7 @@ NOW_MS = 1_900_000_000_000
 
 
 class Observer:
-    """Takes runs in, one commit each; writes nothing of its own."""
+    """Takes batches in, one commit each; writes nothing of its own."""
 
     def __init__(self, domain: str) -> None:
         self.state = FederationState("observer", VERIFIER, ROOT_KEY.public_key)
@@ -47,9 +47,9 @@ class Observer:
         self._clock = HybridClock()
         self._commits = 0
 
-    def take(self, run: event_pb2.Run) -> ReceiveResult:
+    def take(self, batch: event_pb2.EventBatch) -> ReceiveResult:
         proposal = Proposal(self.state, self._identity, self._clock, signer_of("observer"), NOW_MS)
-        receipt = proposal.receive("parent", run)
+        receipt = proposal.receive("parent", batch)
         if not proposal.is_empty:
             built = proposal.build(self._commits.to_bytes(16, "big"), "r1", 1)
             self.state.apply(built.commit.offset, built.commit, built.prepared)
@@ -80,12 +80,12 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
     observer, state = Observer(child.domain), replayed(parent)
     scope = scope_of(parent, child, state)
     for data in parent.log.data:
-        for run in parent.parse(data).runs:
-            stream = stream_from_message(run.stream)
+        for batch in parent.parse(data).batches:
+            stream = stream_from_message(batch.stream)
             limit = state.limit(stream)
-            is_void = limit is not None and run.first_sequence > limit.last
+            is_void = limit is not None and batch.first_sequence > limit.last
             if scope.is_sent(stream) and not is_void:
-                assert observer.take(run) is not ReceiveResult.GAP
+                assert observer.take(batch) is not ReceiveResult.GAP
     return observer.state
 
 
@@ -100,10 +100,10 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
     held: dict[StreamId, int] = {}
     for moment in (*moments, size):
         state = replayed(parent, moment)
-        runs = selected(parent, state, scope_of(parent, child, state), held, chance)
-        files += written(runs, directory, chance)
-        for run in runs:
-            held[stream_from_message(run.stream)] = run.signature.sequence
+        batches = selected(parent, state, scope_of(parent, child, state), held, chance)
+        files += written(batches, directory, chance)
+        for batch in batches:
+            held[stream_from_message(batch.stream)] = batch.signature.sequence
     carried = files + chance.choices(files, k=2)
     chance.shuffle(carried)
     while carried:
@@ -115,21 +115,21 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
 
 def selected(
     parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], chance: random.Random
-) -> list[event_pb2.Run]:
+) -> list[event_pb2.EventBatch]:
     selection = BundleSelection(state, scope.is_sent, held)
-    runs: list[event_pb2.Run] = []
+    batches: list[event_pb2.EventBatch] = []
     while (reading := selection.next_read()) is not None:
         at = reading.first_offset
         some = parent.log.data[at : at + chance.randint(1, 8)]
         selection.add_commits(reading, [parent.parse(data) for data in some])
-        runs += selection.runs()
-    return runs
+        batches += selection.batches()
+    return batches
 
 
-def written(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Random) -> list[bytes]:
-    """Real files, each of some consecutive runs."""
+def written(batches: Sequence[event_pb2.EventBatch], directory: Path, chance: random.Random) -> list[bytes]:
+    """Real files, each of some consecutive batches."""
     files: list[bytes] = []
-    rest = list(runs)
+    rest = list(batches)
     while rest or not files:
         count = chance.randint(1, max(1, len(rest)))
         some, rest = rest[:count], rest[count:]
@@ -137,8 +137,8 @@ def written(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Rando
         head.create_time.FromMilliseconds(NOW_MS)
         head.expire_time.FromMilliseconds(NOW_MS + 1)
         writer = BundleWriter(directory, head, signer_of("parent"))
-        for run in some:
-            writer.put_run(run)
+        for batch in some:
+            writer.put_batch(batch)
         [path] = writer.finish()
         files.append(path.read_bytes())
         path.unlink()
@@ -149,13 +149,13 @@ def taken_in(data: bytes, observer: Observer) -> bool:
     """Takes a file in, unless something before it is missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    policy_statuses = [follower.classify(run) for content in reader.contents() for run in content.runs]
-    assert set(policy_statuses) <= {RunStatus.NEW, RunStatus.APPLIED, RunStatus.GAP}
-    if RunStatus.GAP in policy_statuses:
+    policy_statuses = [follower.classify(batch) for content in reader.contents() for batch in content.batches]
+    assert set(policy_statuses) <= {BatchStatus.NEW, BatchStatus.APPLIED, BatchStatus.GAP}
+    if BatchStatus.GAP in policy_statuses:
         return False
     for content in reader.contents():
-        for run in content.runs:
-            assert observer.take(run) in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
+        for batch in content.batches:
+            assert observer.take(batch) in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
     return True
 
 
@@ -208,7 +208,10 @@ def test_bundles_and_links_produce_the_same_state(seed: int, tmp_path: Path, mon
 @pytest.mark.parametrize(
     ("name", "wrong"),
     [
-        ("runs", lambda original: lambda self: [run for run in original(self) if int(run.stream.lane) != Lane.STATE]),
+        (
+            "batches",
+            lambda original: lambda self: [batch for batch in original(self) if int(batch.stream.lane) != Lane.STATE],
+        ),
         ("_end_offset", None),
     ],
     ids=["a lane is omitted", "the end of the log is omitted"],
@@ -217,7 +220,7 @@ def test_the_comparison_finds_a_planted_bug(
     name: str, wrong: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if wrong is not None:
-        monkeypatch.setattr(BundleSelection, name, wrong(BundleSelection.runs))
+        monkeypatch.setattr(BundleSelection, name, wrong(BundleSelection.batches))
     else:
         original = BundleSelection.__init__
 

@@ -71,9 +71,9 @@ class Controller:
     def send_all(self, receiver: Controller, wall_ms: int) -> None:
         proposal = receiver.proposal(wall_ms)
         for commit, _ in list(self.commits):
-            for run in commit.runs:
-                if run.stream.controller != receiver.identity.controller:
-                    receipt = proposal.receive(self.identity.controller, run)
+            for batch in commit.batches:
+                if batch.stream.controller != receiver.identity.controller:
+                    receipt = proposal.receive(self.identity.controller, batch)
                     assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
         receiver.commit(proposal)
 
@@ -140,7 +140,7 @@ def worked_example() -> dict[str, str]:
 
     restored = zone.write_policy("v2-zone", BEGIN_MS + 120_000)
     assert zone.state.siblings(POLICY) == (restored,)
-    run = commit.runs[0]
+    batch = commit.batches[0]
     return {
         "root public key": ROOT_KEY.public_key.hex(),
         "global-control key ID": GLOBAL_KEY.key_id,
@@ -149,9 +149,9 @@ def worked_example() -> dict[str, str]:
         "genesis signature": genesis.signature.hex(),
         "h_0": chain_start(stream).hex(),
         "first event": first.raw.hex(),
-        "h_1": run.signature.chain_hash.hex(),
-        "signed message": signature_message(stream, 1, run.signature.chain_hash).hex(),
-        "batch signature": run.signature.value.hex(),
+        "h_1": batch.signature.chain_hash.hex(),
+        "signed message": signature_message(stream, 1, batch.signature.chain_hash).hex(),
+        "batch signature": batch.signature.value.hex(),
         "hash after global's first commit": hash_after(EMPTY_HASH, root.commits[0][1]).hex(),
         "zone's second commit": f"{len(data)} bytes",
         **describe("zone's write", mine),

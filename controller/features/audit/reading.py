@@ -104,10 +104,10 @@ class AuditLog:
             commit = (await self._replica.read_commits(offset, 1))[0]
             self.commits_read += 1
             self._commit_events = {
-                (run_stream, run_sequence): event
-                for run in commit.runs
-                if (run_stream := stream_from_message(run.stream)).lane is Lane.AUDIT
-                for run_sequence, event in enumerate(run.events, run.first_sequence)
+                (batch_stream, batch_sequence): event
+                for batch in commit.batches
+                if (batch_stream := stream_from_message(batch.stream)).lane is Lane.AUDIT
+                for batch_sequence, event in enumerate(batch.events, batch.first_sequence)
             }
         return self._commit_events.get((stream, sequence), b"")
 
@@ -128,37 +128,39 @@ class AuditReader(AuditLog):
     async def newest_first(self, after: AuditCursor | None) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
         """Yields the applied entries that follow the cursor `after`, newest first.
 
-        Streams are merged lazily: an event run is loaded only when it could contain the next entry.
+        Streams are merged lazily: an event batch is loaded only when it could contain the next entry.
         """
-        runs: list[tuple[int, StreamId, int]] = []
+        batches: list[tuple[int, StreamId, int]] = []
         for stream, stream_state in self._streams.items():
-            run = stream_state.index.find_run(stream_state.applied)
+            batch = stream_state.index.find_batch(stream_state.applied)
             if after is not None:
-                run = min(run, stream_state.index.first_run_after(after.hlc))
+                batch = min(batch, stream_state.index.first_batch_after(after.hlc))
             if stream_state.applied:
-                runs.append((-stream_state.index.run_timestamp(run), stream, run))
-        heapq.heapify(runs)
+                batches.append((-stream_state.index.batch_timestamp(batch), stream, batch))
+        heapq.heapify(batches)
         entries: list[tuple[tuple[int, StreamId, int], AuditCursor, OptionalEntry]] = []
-        while runs or entries:
-            if not runs or (entries and entries[0][0][0] < runs[0][0]):
+        while batches or entries:
+            if not batches or (entries and entries[0][0][0] < batches[0][0]):
                 _, cursor, entry = heapq.heappop(entries)
                 yield cursor, entry
                 continue
-            _, stream, run = heapq.heappop(runs)
-            if run:
-                previous_run_time = self._streams[stream].index.run_timestamp(run - 1)
-                heapq.heappush(runs, (-previous_run_time, stream, run - 1))
-            async for cursor, entry in self._read_run(stream, run):
+            _, stream, batch = heapq.heappop(batches)
+            if batch:
+                previous_batch_time = self._streams[stream].index.batch_timestamp(batch - 1)
+                heapq.heappush(batches, (-previous_batch_time, stream, batch - 1))
+            async for cursor, entry in self._read_batch(stream, batch):
                 if after is None or cursor.sort_key > after.sort_key:
                     heapq.heappush(entries, (cursor.sort_key, cursor, entry))
 
-    async def _read_run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
-        """Yields the applied entries in one event run."""
+    async def _read_batch(
+        self, stream: StreamId, batch: int
+    ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
+        """Yields the applied entries in one event batch."""
         stream_state = self._streams[stream]
-        first_sequence = stream_state.index.last_sequence(run - 1) + 1 if run else 1
-        for sequence in range(first_sequence, min(stream_state.index.last_sequence(run), stream_state.applied) + 1):
+        first_sequence = stream_state.index.last_sequence(batch - 1) + 1 if batch else 1
+        for sequence in range(first_sequence, min(stream_state.index.last_sequence(batch), stream_state.applied) + 1):
             hlc_timestamp, entry = await self.read_entry(stream, sequence)
-            yield (AuditCursor(stream_state.index.clamp_timestamp(run, hlc_timestamp), stream, sequence), entry)
+            yield (AuditCursor(stream_state.index.clamp_timestamp(batch, hlc_timestamp), stream, sequence), entry)
 
     async def _read_event(self, stream: StreamId, sequence: int) -> bytes:
         return self._find_cached(stream, sequence) or await super()._read_event(stream, sequence)

@@ -85,7 +85,7 @@ class LogVerification:
         self.log_error = self.log_error or error
 
     def verify_commit(self, offset: int, data: bytes) -> Iterator[None]:
-        """Verifies the next commit. Yields after each event run so that the caller can let other tasks run."""
+        """Verifies the next commit. Yields after each event batch so that the caller can let other tasks run."""
         if self.log_hash is not None:
             self.log_hash = hash_after(self.log_hash, data)
         self.next_offset = offset + 1
@@ -98,16 +98,16 @@ class LogVerification:
             self.log_hash = None
         if commit.offset != offset:
             self.record_error(f"the commit at offset {offset} claims to be at offset {commit.offset}")
-        for run in self._state.validity.truncations.filter_commit(commit).runs:
+        for batch in self._state.validity.truncations.filter_commit(commit).batches:
             try:
-                stream = stream_from_message(run.stream)
+                stream = stream_from_message(batch.stream)
             except InvalidWrite as error:
                 self.record_error(f"commit {offset} contains events with an invalid stream ID: {error}")
                 continue
-            self._gap_finder.add(stream, run)
+            self._gap_finder.add(stream, batch)
             check = self._checks.get(stream)
             if check is not None:
-                self._check_run(stream, check, run, offset)
+                self._check_batch(stream, check, batch, offset)
             elif self._is_wanted(stream):
                 self.record_error(f"commit {offset} contains events from an unknown stream: {_format_stream(stream)}")
             yield
@@ -137,29 +137,29 @@ class LogVerification:
             )
         return results
 
-    def _check_run(self, stream: StreamId, check: _StreamCheck, run: event_pb2.Run, offset: int) -> None:
-        """Verifies the sequence numbers, hash chain and signature of a signed run of events."""
-        last_sequence = run.first_sequence + len(run.events) - 1
-        location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
-        if run.first_sequence != check.sequence + 1:
+    def _check_batch(self, stream: StreamId, check: _StreamCheck, batch: event_pb2.EventBatch, offset: int) -> None:
+        """Verifies the sequence numbers, hash chain and signature of a signed batch of events."""
+        last_sequence = batch.first_sequence + len(batch.events) - 1
+        location = f"events {batch.first_sequence} to {last_sequence} (commit {offset})"
+        if batch.first_sequence != check.sequence + 1:
             check.record_error(f"{location} follow event {check.sequence}: sequence numbers are not contiguous")
-        if run.signature.sequence != last_sequence:
-            check.record_error(f"{location}: the signature is for event {run.signature.sequence}")
-        if not matches_signature(check.chain_hash, run):
+        if batch.signature.sequence != last_sequence:
+            check.record_error(f"{location}: the signature is for event {batch.signature.sequence}")
+        if not matches_signature(check.chain_hash, batch):
             check.record_error(f"{location}: the chain hash does not match the signed hash; an event was modified")
-        signature_error = self._find_signature_error(stream, run.signature)
+        signature_error = self._find_signature_error(stream, batch.signature)
         if signature_error:
             check.record_error(f"{location}: {signature_error}")
-        # Continue from the signed hash, so that one changed event does not make all later runs fail.
-        check.chain_hash = run.signature.chain_hash
+        # Continue from the signed hash, so that one changed event does not make all later batches fail.
+        check.chain_hash = batch.signature.chain_hash
         check.sequence = last_sequence
-        removed_count = sum(map(is_pruned, run.events))
-        check.events += len(run.events) - removed_count
+        removed_count = sum(map(is_pruned, batch.events))
+        check.events += len(batch.events) - removed_count
         check.removed_events += removed_count
         check.signatures += 1
 
     def _find_signature_error(self, stream: StreamId, signature: event_pb2.BatchSignature) -> str:
-        """Returns why an event run's signature is invalid, or an empty string if it is valid."""
+        """Returns why an event batch's signature is invalid, or an empty string if it is valid."""
         controller = stream.origin.controller
         key = self._state.keys.public_key(controller, signature.key_id)
         if controller == self._state.controller and signature.key_id == self._signer.key_id:

@@ -115,8 +115,8 @@ async def _find_last_write(replica: Replica, domain: str, controller: str) -> tu
     time_ms, stream, sequence = max(last_writes)
     offset = replica.state.streams[stream].index.find_offset(sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
-    for run in commits[0].runs if commits else ():
-        index = sequence - run.first_sequence
-        if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
-            return tuple(event_pb2.Event.FromString(run.events[index]).term), time_ms
+    for batch in commits[0].batches if commits else ():
+        index = sequence - batch.first_sequence
+        if 0 <= index < len(batch.events) and stream_from_message(batch.stream) == stream:
+            return tuple(event_pb2.Event.FromString(batch.events[index]).term), time_ms
     return None

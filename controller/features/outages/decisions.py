@@ -61,7 +61,7 @@ class DecisionReader:
         index = stream_state.index
 
         def cursor(sequence: int) -> AuditCursor:
-            return AuditCursor(index.run_timestamp(index.find_run(sequence)), stream, sequence)
+            return AuditCursor(index.batch_timestamp(index.find_batch(sequence)), stream, sequence)
 
         def declarations_after(sequence: int) -> int:
             counts = index.counts_after(sequence)
@@ -72,8 +72,8 @@ class DecisionReader:
                 bisect_right(sequences, after.sort_key, key=lambda candidate: cursor(candidate).sort_key) :
             ]
         while sequences:
-            if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
-                later_count = declarations_after(index.last_sequence(index.find_run(sequences[0])))
+            if stream.lane is Lane.STATE:  # Skip event batches that contain only node reports.
+                later_count = declarations_after(index.last_sequence(index.find_batch(sequences[0])))
                 skip_count = bisect_left(
                     sequences, later_count + 1, key=lambda candidate: declarations_after(candidate - 1)
                 )

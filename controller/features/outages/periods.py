@@ -135,7 +135,7 @@ def has_delayed_events(period: OutagePeriod, stream_state: StreamState, listed_s
 
 
 def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
-    return hlc_to_ms(stream_state.index.run_timestamp(stream_state.index.find_run(sequence)))
+    return hlc_to_ms(stream_state.index.batch_timestamp(stream_state.index.find_batch(sequence)))
 
 
 def find_outage_events(

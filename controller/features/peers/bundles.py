@@ -323,7 +323,7 @@ class BundleMethods(ServicePart):
         """
         with await open_in_thread(path, "rb") as file:
             signed_grant = await asyncio.to_thread(read_unverified_grant, file, self._private_key)
-        if not signed_grant.runs:
+        if not signed_grant.batches:
             return
         try:
             grant = self._links.grants.verify(signed_grant)

@@ -14,7 +14,7 @@ from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import require_parent, write_as_parent
 from federation.errors import InvalidField, NotFound, WrongState
-from federation.events.aspects import RUN_DECISION
+from federation.events.aspects import BATCH_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.acceptance import CONTEXT_UNKNOWN
@@ -74,8 +74,8 @@ class UnappliedBatchMethods(ServicePart):
                 decision=request.decision,
                 reason=request.reason,
             )
-            subject = batch.name.replace("unapplied/", "runs/", 1)
-            context.write(domain, subject, RUN_DECISION, decision)
+            subject = batch.name.replace("unapplied/", "batches/", 1)
+            context.write(domain, subject, BATCH_DECISION, decision)
 
         # A decision is valid only if it comes from upstream of the writer, which may serve an ancestor domain.
         tree = self._state.authority
@@ -92,20 +92,20 @@ def find_unapplied_batches(state: FederationState) -> Iterator[controller_pb2.Un
     for stream, stream_state in state.streams.items():
         if stream_state.applied < stream_state.received:
             yield _build_pending_batch(stream, stream_state, _find_batch_end(state, stream))
-    for stream, rejected_runs in state.evidence.items():
-        for chain_hash, run in rejected_runs.items():
-            if not run.discarded:
+    for stream, rejected_batches in state.evidence.items():
+        for chain_hash, batch in rejected_batches.items():
+            if not batch.discarded:
                 yield _build_batch(
                     stream,
-                    run.first_sequence,
-                    run.last_sequence,
+                    batch.first_sequence,
+                    batch.last_sequence,
                     chain_hash,
                     state=controller_pb2.BATCH_STATE_REJECTED,
-                    reason=run.reason,
-                    size_bytes=run.size_bytes,
-                    peer=run.peer,
-                    receive_time=timestamp(run.time_ms),
-                    offset=run.offset,
+                    reason=batch.reason,
+                    size_bytes=batch.size_bytes,
+                    peer=batch.peer,
+                    receive_time=timestamp(batch.time_ms),
+                    offset=batch.offset,
                 )
 
 
@@ -114,7 +114,7 @@ def _find_batch_end(state: FederationState, stream: StreamId) -> int:
     progress = state.streams[stream]
     if progress.waiting_reason != CONTEXT_UNKNOWN:
         return progress.received
-    writes = (write for run in reversed(progress.waiting) for write in reversed(run.writes))
+    writes = (write for batch in reversed(progress.waiting) for write in reversed(batch.writes))
     return next(state.citations.iter_premature(stream, writes), progress.received)
 
 

@@ -30,11 +30,11 @@ def find_last_write_ms(
             continue
         if (index.commit_time_ms(sequence) or 0) > now_ms:
             sequence = min(sequence, index.first_after(now_ms) - 1)
-        run = index.find_run(sequence)
+        run = index.find_batch(sequence)
         if sequence == index.last_sequence(run):
-            hlc_timestamp = index.run_timestamp(run)
+            hlc_timestamp = index.batch_timestamp(run)
         else:  # For example, a revocation has ended the stream within this run.
-            hlc_timestamp = index.clamp_timestamp(run, state.streams[stream].partial_run_timestamp)
+            hlc_timestamp = index.clamp_timestamp(run, state.streams[stream].partial_batch_timestamp)
         if sequence and (write_ms := hlc_to_ms(hlc_timestamp)):
             last_write_ms[stream] = min(write_ms, index.commit_time_ms(sequence) or 0)
     origins = {stream.origin for stream in last_write_ms if stream.lane is not Lane.AUDIT}

@@ -82,8 +82,8 @@ class DryRun:
             else:
                 self.discarded.add(name)
                 self.state.table.discard(*name)
-        for (stream, _), run in built.prepared.items():
-            for write in filter(None, run.writes):
+        for (stream, _), batch in built.prepared.items():
+            for write in filter(None, batch.writes):
                 if (authors := self.changed.get((stream.domain, write.subject))) is not None:
                     authors.add(write.principal)
 

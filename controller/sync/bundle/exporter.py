@@ -130,7 +130,7 @@ class BundleExporter:
         state_report = self._build_state_report()
         if not (peer.is_parent or peer is AUDITOR_PEER):
             self.histories = histories_on_path(self._replica.state, peer.domain)
-        # Selected runs are compressed and written while the next part of the log is read.
+        # Selected batches are compressed and written while the next part of the log is read.
         write_task = asyncio.create_task(self._write([]))
         try:
             while (read_request := selection.next_read()) is not None:
@@ -138,9 +138,9 @@ class BundleExporter:
                     read_request.first_offset, READ_BYTES, control_only=read_request.control_only
                 )
                 selection.add_commits(read_request, commits)
-                runs = list(selection.runs())
+                batches = list(selection.batches())
                 await write_task
-                write_task = asyncio.create_task(self._write(runs))
+                write_task = asyncio.create_task(self._write(batches))
             await write_task
         finally:
             await cancel_and_wait(write_task)
@@ -191,28 +191,28 @@ class BundleExporter:
                     chunk = sync_pb2.Chunk(digest=digest, data=data, domain=sbom.domain, sbom=sbom.digest)
                     await asyncio.to_thread(self._writer.put_blob, chunk)
 
-    async def _write(self, runs: Sequence[event_pb2.Run]) -> None:
-        await asyncio.to_thread(self._put_runs, runs)
-        await self._put_blobs(runs)
+    async def _write(self, batches: Sequence[event_pb2.EventBatch]) -> None:
+        await asyncio.to_thread(self._put_batches, batches)
+        await self._put_blobs(batches)
 
-    def _put_runs(self, runs: Iterable[event_pb2.Run]) -> None:
-        for run in runs:
-            self._writer.put_run(run)
-            self.resources.add(run)
+    def _put_batches(self, batches: Iterable[event_pb2.EventBatch]) -> None:
+        for batch in batches:
+            self._writer.put_batch(batch)
+            self.resources.add(batch)
 
-    async def _put_blobs(self, runs: Iterable[event_pb2.Run]) -> None:
-        """Adds the blobs that `runs` reference, once per domain.
+    async def _put_blobs(self, batches: Iterable[event_pb2.EventBatch]) -> None:
+        """Adds the blobs that `batches` reference, once per domain.
 
         Skips blobs that a data policy withholds from the recipient. Also skips blobs that are not stored locally for
         that domain, which the recipient requests later.
         """
         state, peer_domain = self._replica.state, self._options.peer.domain
-        for run in runs:
-            if run.stream.lane != int(Lane.TELEMETRY) or restricting_domain(
-                state, BLOBS, run.stream.domain, peer_domain
+        for batch in batches:
+            if batch.stream.lane != int(Lane.TELEMETRY) or restricting_domain(
+                state, BLOBS, batch.stream.domain, peer_domain
             ):
                 continue
-            for chunk_claim in (claim for chunks in get_referenced_chunks(run).values() for claim in chunks):
+            for chunk_claim in (claim for chunks in get_referenced_chunks(batch).values() for claim in chunks):
                 if chunk_claim in self._listed_blobs:
                     continue
                 self._listed_blobs.add(chunk_claim)

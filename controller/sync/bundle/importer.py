@@ -1,7 +1,7 @@
 """Imports one volume of a bundle. The whole volume is verified before any of its payloads or events are applied.
 
 The volume is read twice: once to verify it and once to apply it. The file could change in between, so the second pass
-checks all data against the signed hashes again. The journal then validates each event run as it does for a sync
+checks all data against the signed hashes again. The journal then validates each event batch as it does for a sync
 session. An interrupted import stops between proposals and reports how many events it applied.
 
 A dry run takes the same steps, but submits its proposals to a `DryRun`, and stores nothing.
@@ -48,7 +48,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_key_rotation import RootChainMismatch
 from federation.sync.bundle_forks import BundleForkDetector
-from federation.sync.bundles import BundleChecker, RunStatus, SecondPassVerifier, clamp_peer_positions
+from federation.sync.bundles import BatchStatus, BundleChecker, SecondPassVerifier, clamp_peer_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
@@ -73,8 +73,8 @@ MAX_PROPOSAL_BYTES = 256 * 1024
 MAX_REPORTED_GAPS = 100
 
 
-_RUN_ERRORS = {
-    RunStatus.ROLLBACK: (
+_BATCH_ERRORS = {
+    BatchStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONFLICT",
         (
             "contains events that conflict with local events with the same sequence numbers, so one "
@@ -83,14 +83,14 @@ _RUN_ERRORS = {
             "controller"
         ),
     ),
-    RunStatus.FORGED: (
+    BatchStatus.FORGED: (
         "BUNDLE_BATCH_SIGNATURE_INVALID",
         (
             "contains events without a valid signature from their origin. Nothing was imported; the "
             "exporter's log is corrupt, or the exporter is compromised"
         ),
     ),
-    RunStatus.OUT_OF_SCOPE: (
+    BatchStatus.OUT_OF_SCOPE: (
         "BUNDLE_OUT_OF_SCOPE",
         "contains events from a domain upstream of the exporter. Nothing was imported",
     ),
@@ -123,15 +123,15 @@ _ROOT_CHAIN_ERRORS = {
 }
 
 
-class _RunResult(NamedTuple):
-    """The outcome for an event run, and the number of new events in it."""
+class _BatchResult(NamedTuple):
+    """The outcome for an event batch, and the number of new events in it."""
 
     stream: StreamId
     outcome: ReceiveResult
     new_events: int
 
 
-_ProposalTask = asyncio.Task[CommitResult[list[_RunResult]]]
+_ProposalTask = asyncio.Task[CommitResult[list[_BatchResult]]]
 _Contents = Iterator[bundle_pb2.Content]
 
 BeforeApplying = Callable[[controller_pb2.ImportResult], Awaitable[None]]
@@ -359,17 +359,17 @@ class BundleImporter:
             self._has_state_listings |= bool(content.state_listings)
             if content.HasField("wanted_feeds"):
                 self._wanted_feeds = content.wanted_feeds
-            for run in content.runs:
-                status = _classify(checker, run)
+            for batch in content.batches:
+                status = _classify(checker, batch)
                 if fork_detector is not None:
-                    await search_log(self._replica, fork_detector.add_run(run))
-                    if status is RunStatus.ROLLBACK:
+                    await search_log(self._replica, fork_detector.add_batch(batch))
+                    if status is BatchStatus.ROLLBACK:
                         # Repair first. If both logs were rolled back, each side would otherwise wait for the other.
-                        fork_detector.record_mismatch(stream_from_message(run.stream))
+                        fork_detector.record_mismatch(stream_from_message(batch.stream))
                         continue
-                if status in _RUN_ERRORS:
-                    span = f", events {run.first_sequence} to {run.signature.sequence}"
-                    raise _build_run_error(status, peer, stream_from_message(run.stream), span)
+                if status in _BATCH_ERRORS:
+                    span = f", events {batch.first_sequence} to {batch.signature.sequence}"
+                    raise _build_batch_error(status, peer, stream_from_message(batch.stream), span)
             self.bytes_processed = reader.read_bytes
         if fork_detector is not None:
             await repair_forks(self._replica, fork_detector, peer.controller)
@@ -378,7 +378,7 @@ class BundleImporter:
                 raise full_bundle_required_error(peer.controller)
             if unresolved := fork_detector.unresolved:
                 await self._record_incomplete(peer, unresolved)
-                raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
+                raise _build_batch_error(BatchStatus.ROLLBACK, peer, unresolved[0])
             self._is_incomplete = fork_detector.is_incomplete
             self._resend_after = fork_detector.resend_after
             self._rejected_forks, self._skipped_streams = (fork_detector.rejected, fork_detector.skipped)
@@ -503,14 +503,14 @@ class BundleImporter:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
                 if self._dry_run is None:
                     await self._store_blobs(content, scope)
-                accepted_runs = (
-                    run for run in content.runs if stream_from_message(run.stream) not in self._skipped_streams
+                accepted_batches = (
+                    batch for batch in content.batches if stream_from_message(batch.stream) not in self._skipped_streams
                 )
-                for runs in _batch_runs(accepted_runs, self._is_awaiting_key):
-                    limit = 1 if self._is_awaiting_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
+                for batches in _group_batches(accepted_batches, self._is_awaiting_key):
+                    limit = 1 if self._is_awaiting_key(batches[0]) else MAX_PROPOSALS_IN_FLIGHT
                     while len(in_flight) >= limit:
                         await self._wait_for_oldest(in_flight, result)
-                    propose = self._propose(scope, second_pass, runs)
+                    propose = self._propose(scope, second_pass, batches)
                     in_flight.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
@@ -521,31 +521,33 @@ class BundleImporter:
             # The journal commits submitted proposals even after a cancellation, so count their results.
             await run_uninterrupted(_drain_proposals(in_flight, result))
 
-    def _is_awaiting_key(self, run: event_pb2.Run) -> bool:
-        """Returns whether `run` is this controller's own, but its signing key is not in the local log yet.
+    def _is_awaiting_key(self, batch: event_pb2.EventBatch) -> bool:
+        """Returns whether `batch` is this controller's own, but its signing key is not in the local log yet.
 
-        Such a run is accepted only after the events that introduce the key have been committed.
+        Such a batch is accepted only after the events that introduce the key have been committed.
         """
-        state, writer = self._state, run.stream.controller
-        return writer == state.controller and not state.keys.has_key(writer, run.signature.key_id)
+        state, writer = self._state, batch.stream.controller
+        return writer == state.controller and not state.keys.has_key(writer, batch.signature.key_id)
 
     async def _propose(
-        self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
-    ) -> CommitResult[list[_RunResult]]:
-        """Submits event runs to the journal, skipping those that are already in the log."""
+        self, scope: LinkScope, second_pass: SecondPassVerifier, batches: Sequence[event_pb2.EventBatch]
+    ) -> CommitResult[list[_BatchResult]]:
+        """Submits event batches to the journal, skipping those that are already in the log."""
         state = self._state
-        verified_runs = []
-        for run in runs:
-            last_received = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
-            if run.signature.sequence > last_received or not scope.is_unambiguous(run.stream.domain):
-                verified_runs.append((run, second_pass.verify_run(run), run.signature.sequence - last_received))
-
-        def receive(proposal: Proposal) -> list[_RunResult]:
-            return [
-                _RunResult(
-                    stream_from_message(run.stream), receive_on_link(proposal, scope, run, verification), new_events
+        verified_batches = []
+        for batch in batches:
+            last_received = max(state.received(stream_from_message(batch.stream)), batch.first_sequence - 1)
+            if batch.signature.sequence > last_received or not scope.is_unambiguous(batch.stream.domain):
+                verified_batches.append(
+                    (batch, second_pass.verify_batch(batch), batch.signature.sequence - last_received)
                 )
-                for run, verification, new_events in verified_runs
+
+        def receive(proposal: Proposal) -> list[_BatchResult]:
+            return [
+                _BatchResult(
+                    stream_from_message(batch.stream), receive_on_link(proposal, scope, batch, verification), new_events
+                )
+                for batch, verification, new_events in verified_batches
             ]
 
         return await (self._dry_run or self._replica.journal()).submit(receive)
@@ -620,8 +622,8 @@ class BundleImporter:
             await asyncio.to_thread(self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms)
 
 
-def _build_run_error(status: RunStatus, peer: BundlePeer, stream: StreamId, details: str = "") -> ServiceError:
-    reason, message = _RUN_ERRORS[status]
+def _build_batch_error(status: BatchStatus, peer: BundlePeer, stream: StreamId, details: str = "") -> ServiceError:
+    reason, message = _BATCH_ERRORS[status]
     return ServiceError(
         grpc.StatusCode.FAILED_PRECONDITION,
         reason,
@@ -647,7 +649,7 @@ async def _drain_proposals(in_flight: Iterable[_ProposalTask], result: controlle
             _add_counts(task.result().value, result)
 
 
-def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
+def _add_counts(results: Iterable[_BatchResult], result: controller_pb2.ImportResult) -> None:
     for _, outcome, new_events in results:
         if outcome is ReceiveResult.ACCEPTED:
             result.events_applied += new_events
@@ -663,25 +665,25 @@ async def _skip_bytes(chunks: PayloadChunks, digest: str, stored_bytes: int) -> 
         yield chunk._replace(data=chunk.data[max(0, stored_bytes - chunk.offset) :])
 
 
-def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
+def _classify(checker: BundleChecker, batch: event_pb2.EventBatch) -> BatchStatus:
     try:
-        return checker.classify(run)
+        return checker.classify(batch)
     except InvalidWrite as error:
         raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
 
 
-def _batch_runs(
-    runs: Iterable[event_pb2.Run], starts_batch: Callable[[event_pb2.Run], bool]
-) -> Iterator[list[event_pb2.Run]]:
-    """Groups consecutive runs into batches of one proposal each."""
-    batch: list[event_pb2.Run] = []
+def _group_batches(
+    batches: Iterable[event_pb2.EventBatch], starts_group: Callable[[event_pb2.EventBatch], bool]
+) -> Iterator[list[event_pb2.EventBatch]]:
+    """Splits consecutive batches into groups of one proposal each."""
+    group: list[event_pb2.EventBatch] = []
     size_bytes = 0
-    for run in runs:
-        run_bytes = run.ByteSize()
-        if batch and (size_bytes + run_bytes > MAX_PROPOSAL_BYTES or starts_batch(run)):
-            yield batch
-            batch, size_bytes = [], 0
-        batch.append(run)
-        size_bytes += run_bytes
-    if batch:
-        yield batch
+    for batch in batches:
+        batch_bytes = batch.ByteSize()
+        if group and (size_bytes + batch_bytes > MAX_PROPOSAL_BYTES or starts_group(batch)):
+            yield group
+            group, size_bytes = [], 0
+        group.append(batch)
+        size_bytes += batch_bytes
+    if group:
+        yield group

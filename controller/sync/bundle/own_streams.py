@@ -51,7 +51,7 @@ async def repair_forks(replica: Replica, fork_detector: BundleForkDetector, peer
             if isinstance(request, int):
                 [reply] = await replica.read_commits(request, 1)
             else:
-                reply = (await replica.journal().submit(partial(adopt, run=request, peer=peer))).value
+                reply = (await replica.journal().submit(partial(adopt, batch=request, peer=peer))).value
     except StopIteration as done:
         result: ForkResult = done.value
     except PeerError as error:

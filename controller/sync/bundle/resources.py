@@ -17,7 +17,7 @@ from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Key, Lane
 from federation.rules.authority import AuthorityTable
 from federation.state.state import FederationState
-from federation.writes.run_verification import try_decode_run
+from federation.writes.batch_verification import try_decode_batch
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 
@@ -101,16 +101,16 @@ class ExportedResources:
         self._names: defaultdict[str, set[str]] = defaultdict(set)
         self._decoder = EventDecoder()
 
-    def add(self, run: event_pb2.Run) -> None:
-        """Adds the resources that a run changes."""
-        stream = stream_from_message(run.stream)
+    def add(self, batch: event_pb2.EventBatch) -> None:
+        """Adds the resources that a batch changes."""
+        stream = stream_from_message(batch.stream)
         if stream.lane not in (Lane.CONTROL, Lane.STATE):
             return
-        # Most runs contain only node reports, and searching them is much faster than decoding them.
-        data = run.SerializeToString()
+        # Most batches contain only node reports, and searching them is much faster than decoding them.
+        data = batch.SerializeToString()
         if not any(prefix in data for prefix in _SUBJECT_PREFIXES):
             return
-        for write in filter(None, try_decode_run(stream, run, run.events[:], self._decoder) or ()):
+        for write in filter(None, try_decode_batch(stream, batch, batch.events[:], self._decoder) or ()):
             resource = find_resource(stream.domain, write.subject)
             if resource.collection in KINDS and write.aspect not in UNAUDITED_ASPECTS:
                 self._names[resource.collection].add(resource.name)

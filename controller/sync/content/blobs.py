@@ -105,15 +105,15 @@ class BlobExchange:
         for claim in list(self._waiters):
             self._remove_waiter(driver, claim)
 
-    def on_runs_received(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
+    def on_batches_received(self, driver: SessionDriver, batches: Iterable[event_pb2.EventBatch]) -> None:
         """Defers the acknowledgement of incoming events until the chunks that they reference are stored."""
         chunks_by_event: dict[tuple[StreamId, int], list[ContentClaim]] = {}
-        for run in runs:
-            domain = run.stream.domain
-            if run.stream.lane == int(Lane.TELEMETRY) and not (
+        for batch in batches:
+            domain = batch.stream.domain
+            if batch.stream.lane == int(Lane.TELEMETRY) and not (
                 self._is_restricted(domain) or self._is_out_of_scope(driver, domain)
             ):
-                chunks_by_event.update(get_referenced_chunks(run))
+                chunks_by_event.update(get_referenced_chunks(batch))
         requests = self._requests.get(driver)
         if not chunks_by_event or requests is None:
             return
@@ -336,15 +336,15 @@ class BlobExchange:
         return scanned_peers.issuperset(get_child_controllers(self._replica.config, self._replica.state))
 
 
-def get_referenced_chunks(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[ContentClaim]]:
-    """Returns the chunks that each event in `run` references, keyed by (stream, sequence number).
+def get_referenced_chunks(batch: event_pb2.EventBatch) -> dict[tuple[StreamId, int], list[ContentClaim]]:
+    """Returns the chunks that each event in `batch` references, keyed by (stream, sequence number).
 
-    The result is empty for a malformed run, which is dealt with later when the run is validated.
+    The result is empty for a malformed batch, which is dealt with later when the batch is validated.
     """
     chunks_by_event = {}
     try:
-        stream = stream_from_message(run.stream)
-        for sequence, raw in enumerate(run.events, run.first_sequence):
+        stream = stream_from_message(batch.stream)
+        for sequence, raw in enumerate(batch.events, batch.first_sequence):
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
                 chunks_by_event[stream, sequence] = _get_inventory_chunks(stream.domain, event.inventory)

@@ -22,7 +22,7 @@ from souverix.internal.v1 import sync_pb2
 from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Reassembler
 from souverix.transport.path import MAX_FRAGMENT_BYTES, MIN_FRAGMENT_BYTES, PathEstimate, SendWindow
 
-#: Maximum frame size, compressed or not. It fits a frame of joined runs or a forwarded write, with headroom.
+#: Maximum frame size, compressed or not. It fits a frame of joined batches or a forwarded write, with headroom.
 MAX_FRAME_BYTES = 4 * 1024 * 1024
 
 #: Frames up to this size would barely shrink, so they are batched into packets uncompressed.
@@ -233,7 +233,7 @@ class Transport:
 
 def _priority(frame: sync_pb2.Frame, size_bytes: int, is_backlog: bool) -> FramePriority:
     kind = frame.WhichOneof("kind")
-    if kind == "runs":
+    if kind == "batches":
         return FramePriority.BACKLOG if is_backlog else FramePriority.EVENTS
     if kind == "chunk":
         return FramePriority.BLOB

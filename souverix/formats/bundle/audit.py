@@ -26,12 +26,12 @@ from federation.events.chain import chain_start, extend_chain
 from federation.events.clock import ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, check_run
+from federation.rules.acceptance import PENDING_REASONS, check_batch
 from federation.rules.restrictions import CHAIN_CONFLICT, KnownInvalidations
 from federation.rules.root_key_rotation import root_keys_in_chain
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
-from federation.writes.receive import validate_run
+from federation.writes.receive import validate_batch
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.reader import BundleReader
@@ -140,25 +140,25 @@ class _ChainChecker:
         self.reports: dict[StreamId, StreamReport] = {}
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
 
-    def check(self, stream: StreamId, run: event_pb2.Run) -> bytes | None:
-        """Checks an event run and adds it to the stream's report.
+    def check(self, stream: StreamId, batch: event_pb2.EventBatch) -> bytes | None:
+        """Checks an event batch and adds it to the stream's report.
 
-        Returns the chain hash that precedes the run, or None if this run or an earlier one failed verification.
+        Returns the chain hash that precedes the batch, or None if this batch or an earlier one failed verification.
         """
         report = self.reports.setdefault(stream, StreamReport(stream))
-        report.events += len(run.events)
+        report.events += len(batch.events)
         report.signatures += 1
         if report.status is not ProofStatus.VERIFIED:
             return None
         last_sequence, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
-        location = f"events {run.first_sequence} to {run.signature.sequence}"
-        if run.first_sequence != last_sequence + 1:
+        location = f"events {batch.first_sequence} to {batch.signature.sequence}"
+        if batch.first_sequence != last_sequence + 1:
             report.record_problem(
-                ProofStatus.BROKEN, "GAP", f"events {last_sequence + 1} to {run.first_sequence - 1} are missing"
+                ProofStatus.BROKEN, "GAP", f"events {last_sequence + 1} to {batch.first_sequence - 1} are missing"
             )
-        elif extend_chain(chain_hash, run.events) != run.signature.chain_hash:
+        elif extend_chain(chain_hash, batch.events) != batch.signature.chain_hash:
             report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", location)
-        self._heads[stream] = (run.signature.sequence, run.signature.chain_hash)
+        self._heads[stream] = (batch.signature.sequence, batch.signature.chain_hash)
         return chain_hash if report.status is ProofStatus.VERIFIED else None
 
 
@@ -197,16 +197,16 @@ def verify_audit(
         )
     signature.check(state, manifest.exporter_domain)
     checker = _ChainChecker()
-    origins = (stream.origin for stream, _ in _read_runs(reader, Lane.CONTROL, Lane.AUDIT))
+    origins = (stream.origin for stream, _ in _read_batches(reader, Lane.CONTROL, Lane.AUDIT))
     gap_finder = AuditGapFinder(state, manifest.exporter_domain, origins)
-    for stream, run in _read_runs(reader, Lane.CONTROL, Lane.AUDIT):
-        gap_finder.add(stream, run)
+    for stream, batch in _read_batches(reader, Lane.CONTROL, Lane.AUDIT):
+        gap_finder.add(stream, batch)
         if stream.lane is Lane.CONTROL:
             continue
-        previous_hash = checker.check(stream, run)
+        previous_hash = checker.check(stream, batch)
         if previous_hash is not None:
-            _check_run(state, checker.reports[stream], run, previous_hash)
-        on_progress(len(run.events))
+            _check_batch(state, checker.reports[stream], batch, previous_hash)
+        on_progress(len(batch.events))
     uncovered_domains = sorted(set(state.authority.records) - {stream.domain for stream in checker.reports})
     gaps = gap_finder.gaps()
     for stream, gap in gaps.items():
@@ -227,10 +227,10 @@ def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[FederationSt
         chain = reader.manifest.root_chain
         state = FederationState(_NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain)
         checker = _ChainChecker()
-        for stream, run in _read_runs(reader, Lane.CONTROL):
-            if checker.check(stream, run) is not None:
+        for stream, batch in _read_batches(reader, Lane.CONTROL):
+            if checker.check(stream, batch) is not None:
                 commit = event_pb2.Commit(
-                    offset=state.next_offset, runs=[run], time_ms=create_ms, clock=ms_to_hlc(create_ms)
+                    offset=state.next_offset, batches=[batch], time_ms=create_ms, clock=ms_to_hlc(create_ms)
                 )
                 state.apply(state.next_offset, commit)
         if state.validity.is_final:
@@ -261,13 +261,15 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
         report.record_problem(ProofStatus.UNVERIFIED, stream_state.waiting_reason, location)
 
 
-def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes) -> None:
-    """Checks an intact event run against the signing keys and any upstream decisions about its stream."""
-    stream, last_sequence = report.stream, run.signature.sequence
-    location = f"events {run.first_sequence} to {last_sequence}"
+def _check_batch(
+    state: FederationState, report: StreamReport, batch: event_pb2.EventBatch, previous_hash: bytes
+) -> None:
+    """Checks an intact event batch against the signing keys and any upstream decisions about its stream."""
+    stream, last_sequence = report.stream, batch.signature.sequence
+    location = f"events {batch.first_sequence} to {last_sequence}"
     limit = state.limit(stream)
     if limit is not None and last_sequence >= limit.last:
-        valid_events = run.events[: max(0, limit.last - run.first_sequence + 1)]
+        valid_events = batch.events[: max(0, limit.last - batch.first_sequence + 1)]
         if limit.chain_hash and valid_events and extend_chain(previous_hash, valid_events) != limit.chain_hash:
             report.record_problem(ProofStatus.BROKEN, CHAIN_CONFLICT, location)
             return
@@ -276,15 +278,15 @@ def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run,
             report.verified_events = max(report.verified_events, limit.last if valid_events else 0)
             report.record_problem(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
-    reason = check_run(stream, run.signature, None, state.keys, state.authority, verified=False)
+    reason = check_batch(stream, batch.signature, None, state.keys, state.authority, verified=False)
     if not reason:
         report.verified_events = last_sequence
         return
     for decision in state.validity.restrictions.decisions(stream):
         if (
-            decision.first <= run.first_sequence
+            decision.first <= batch.first_sequence
             and last_sequence <= decision.last
-            and (last_sequence < decision.last or decision.chain_hash == run.signature.chain_hash)
+            and (last_sequence < decision.last or decision.chain_hash == batch.signature.chain_hash)
         ):
             if decision.discards:
                 report.record_problem(ProofStatus.VOID_AT_END, "DISCARDED", location)
@@ -294,14 +296,14 @@ def _check_run(state: FederationState, report: StreamReport, run: event_pb2.Run,
     report.record_problem(ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, location)
 
 
-def _read_runs(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
-    """Yields the event runs of the given lanes. Raises `InvalidBundle`."""
+def _read_batches(reader: BundleReader, *lanes: Lane) -> Iterator[tuple[StreamId, event_pb2.EventBatch]]:
+    """Yields the event batches of the given lanes. Raises `InvalidBundle`."""
     for content in reader.contents():
-        for run in content.runs:
+        for batch in content.batches:
             try:
-                stream = stream_from_message(run.stream)
-                validate_run(stream, run)
+                stream = stream_from_message(batch.stream)
+                validate_batch(stream, batch)
             except InvalidWrite as error:
                 raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
             if stream.lane in lanes:
-                yield stream, run
+                yield stream, batch

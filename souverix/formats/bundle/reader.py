@@ -3,7 +3,7 @@
 All lengths, names and ordering in the file are untrusted. One segment is in memory at a time.
 
 A manifest is returned only if a known key signed it, and a segment only if its hash matches the manifest. Missing event
-runs can be detected only at the end of the file, so an importer reads the file twice: first to verify it, then to
+batches can be detected only at the end of the file, so an importer reads the file twice: first to verify it, then to
 import the events. The second pass checks only the segment hashes, which prove that the content has not changed.
 """
 
@@ -78,7 +78,7 @@ class BundleReader:
     def contents(self, private: X25519PrivateKey | None = None) -> Iterator[bundle_pb2.Content]:
         """Yields the segment contents in order. Raises `InvalidBundle` if they do not match the manifest.
 
-        Payloads come first, in manifest order, followed by event runs. The runs of each stream are contiguous.
+        Payloads come first, in manifest order, followed by event batches. The batches of each stream are contiguous.
         `private` is the recipient's decryption key, required for an encrypted bundle.
         """
         if self._is_checked:
@@ -92,7 +92,7 @@ class BundleReader:
         lengths = deque(part.length for part in self.manifest.payloads)
         for content in self._read_segments(private):
             _check_payloads(content, lengths)
-            _check_runs(content, progress)
+            _check_batches(content, progress)
             yield content
         if lengths:
             raise InvalidBundle(BundleErrorReason.MANIFEST_MISMATCH, "a payload listed in the manifest is missing")
@@ -342,41 +342,41 @@ def _check_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
     size = len(content.payload)
     if not lengths and not size:
         return
-    if not lengths or not 0 < size <= lengths[0] or content.runs or content.values:
+    if not lengths or not 0 < size <= lengths[0] or content.batches or content.values:
         raise InvalidBundle(BundleErrorReason.MANIFEST_MISMATCH, "the payloads do not match the manifest")
     lengths[0] -= size
     if not lengths[0]:
         lengths.popleft()
 
 
-def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProgress]) -> None:
-    """Checks event runs against the declared ranges and, where available, the chain hash of the preceding run."""
-    for run in content.runs:
+def _check_batches(content: bundle_pb2.Content, progress: dict[StreamId, _RangeProgress]) -> None:
+    """Checks event batches against the declared ranges and, where available, the chain hash of the preceding batch."""
+    for batch in content.batches:
         try:
-            stream = stream_from_message(run.stream)
+            stream = stream_from_message(batch.stream)
         except InvalidWrite as error:
             raise InvalidBundle(BundleErrorReason.MALFORMED, str(error)) from error
         range_progress = progress.get(stream)
         if (
             range_progress is None
-            or run.first_sequence != range_progress.next_sequence
-            or not run.events
-            or run.signature.sequence != run.first_sequence + len(run.events) - 1
-            or run.signature.sequence > range_progress.declared.last_sequence
+            or batch.first_sequence != range_progress.next_sequence
+            or not batch.events
+            or batch.signature.sequence != batch.first_sequence + len(batch.events) - 1
+            or batch.signature.sequence > range_progress.declared.last_sequence
         ):
             raise InvalidBundle(
                 BundleErrorReason.MANIFEST_MISMATCH, f"the events of stream {stream} do not match the manifest"
             )
-        if range_progress.chain_hash is not None and not matches_signature(range_progress.chain_hash, run):
+        if range_progress.chain_hash is not None and not matches_signature(range_progress.chain_hash, batch):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN,
-                f"the hash chain of stream {stream} is broken at event {run.first_sequence}",
+                f"the hash chain of stream {stream} is broken at event {batch.first_sequence}",
             )
-        range_progress.chain_hash = run.signature.chain_hash
-        range_progress.next_sequence = run.signature.sequence + 1
+        range_progress.chain_hash = batch.signature.chain_hash
+        range_progress.next_sequence = batch.signature.sequence + 1
         if (
-            run.signature.sequence == range_progress.declared.last_sequence
-            and run.signature.chain_hash != range_progress.declared.chain_hash
+            batch.signature.sequence == range_progress.declared.last_sequence
+            and batch.signature.chain_hash != range_progress.declared.chain_hash
         ):
             raise InvalidBundle(
                 BundleErrorReason.CHAIN_BROKEN, f"the final chain hash of stream {stream} does not match the manifest"

@@ -57,8 +57,8 @@ class _Volume:
 class BundleWriter:
     """Writes one bundle export.
 
-    Add payloads before any other content. The event runs of each stream must be contiguous and in order. Methods raise
-    `OSError`, for example if the disk is full; call `discard` afterwards to remove the temporary files.
+    Add payloads before any other content. The event batches of each stream must be contiguous and in order. Methods
+    raise `OSError`, for example if the disk is full; call `discard` afterwards to remove the temporary files.
 
     Args:
         directory: Where to create the volumes and temporary files.
@@ -104,14 +104,14 @@ class BundleWriter:
             volume.payloads.append(bundle_pb2.PayloadPart(digest=digest, size_bytes=size_bytes, offset=offset))
         volume.payloads[-1].length += len(data)
 
-    def put_run(self, run: event_pb2.Run) -> None:
-        """Adds a run of events."""
-        size = run.ByteSize()
+    def put_batch(self, batch: event_pb2.EventBatch) -> None:
+        """Adds a batch of events."""
+        size = batch.ByteSize()
         self._flush_if_full(size)
-        self._content.runs.append(run)
+        self._content.batches.append(batch)
         self._content_bytes += size
-        self._content_events += len(run.events)
-        self.events += len(run.events)
+        self._content_events += len(batch.events)
+        self.events += len(batch.events)
 
     def put_blob(self, chunk: sync_pb2.Chunk) -> None:
         """Adds a blob."""
@@ -165,8 +165,8 @@ class BundleWriter:
         if not self._content.ListFields():
             return
         volume = self._write_segment(self._content, self._content_events)
-        for run in self._content.runs:
-            _extend_ranges(volume.ranges, run)
+        for batch in self._content.batches:
+            _extend_ranges(volume.ranges, batch)
         self._content = bundle_pb2.Content()
         self._content_bytes = self._content_events = 0
 
@@ -254,15 +254,15 @@ def _estimate_manifest_bytes(volume: _Volume) -> int:
     return 150 * len(volume.ranges) + 100 * len(volume.payloads) + 60 * len(volume.segments)
 
 
-def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) -> None:
-    """Adds a run of events to the ranges of its volume."""
-    stream = stream_from_message(run.stream)
+def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], batch: event_pb2.EventBatch) -> None:
+    """Adds a batch of events to the ranges of its volume."""
+    stream = stream_from_message(batch.stream)
     stream_range = ranges.get(stream)
     if stream_range is None:
-        stream_range = ranges[stream] = bundle_pb2.StreamRange(stream=run.stream, first_sequence=run.first_sequence)
-    elif run.first_sequence != stream_range.last_sequence + 1:
+        stream_range = ranges[stream] = bundle_pb2.StreamRange(stream=batch.stream, first_sequence=batch.first_sequence)
+    elif batch.first_sequence != stream_range.last_sequence + 1:
         raise ValueError(
-            f"stream {stream} is not contiguous: event {run.first_sequence} follows event {stream_range.last_sequence}"
+            f"stream {stream} is not contiguous: event {batch.first_sequence} follows event {stream_range.last_sequence}"
         )
-    stream_range.last_sequence = run.signature.sequence
-    stream_range.chain_hash = run.signature.chain_hash
+    stream_range.last_sequence = batch.signature.sequence
+    stream_range.chain_hash = batch.signature.chain_hash

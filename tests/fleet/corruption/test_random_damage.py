@@ -56,7 +56,7 @@ def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Gives a short history archive segments and stored index pages."""
     monkeypatch.setattr("controller.eventlog.archive.archived_log.SEGMENT_COMMITS", 16)
     monkeypatch.setattr("controller.replica.compaction.SEGMENT_COMMITS", 16)
-    monkeypatch.setattr("federation.rules.stream_index.RUNS_PER_PAGE", 8)
+    monkeypatch.setattr("federation.rules.stream_index.BATCHES_PER_PAGE", 8)
     monkeypatch.setattr("controller.rpc.host.LogCompactor", lambda replica, log, _: LogCompactor(replica, log, 30_000))
 
 

@@ -77,11 +77,11 @@ async def test_revocation_request_succeeds_and_the_rebuilt_state_omits_invalidat
             journal = replica.journal()
             await journal.submit(lambda p: declare(p, zone))
             for commit in await replica.read_commits(0, 1 << 20):
-                for run in commit.runs:
-                    zone.receive("global-control", run)
+                for batch in commit.batches:
+                    zone.receive("global-control", batch)
             zone.write_policy(ZONE, "evil")
-            [run] = [r for r in zone.commits[-1].runs if r.stream.controller == zone.name]
-            await journal.submit(lambda p: p.receive(zone.name, run))
+            [batch] = [r for r in zone.commits[-1].batches if r.stream.controller == zone.name]
+            await journal.submit(lambda p: p.receive(zone.name, batch))
             assert replica.state.winner(POLICY) is not None
             answers.append((await journal.submit(lambda p: revoke(p, zone))).value)
             await asyncio.Event().wait()

@@ -1,4 +1,4 @@
-"""A child controller for hostile-input tests. It has a real key, makes real runs, and sends any frames that a test
+"""A child controller for hostile-input tests. It has a real key, makes real batches, and sends any frames that a test
 wants.
 """
 
@@ -85,21 +85,23 @@ class HostileChild:
         self.send(have_positions=sync_pb2.HavePositions(last=True))
         self.wait_for("have_positions")
 
-    def send_runs(self, *runs: event_pb2.Run) -> None:
-        """Sends runs in one frame."""
-        self.send(runs=sync_pb2.Runs(runs=runs))
+    def send_batches(self, *batches: event_pb2.EventBatch) -> None:
+        """Sends batches in one frame."""
+        self.send(batches=sync_pb2.EventBatches(batches=batches))
 
 
 class Forger:
-    """Makes runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
+    """Makes batches with a controller's real key. Each batch creates a policy, and continues the stream of the last
+    one.
+    """
 
     def __init__(self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1") -> None:
         self._memory = MemoryController(controller, domain, key, incarnation)
         self._memory.signer = key
         self._memory.now_ms = time.time_ns() // 1_000_000
 
-    def run(self, domain: str, policy: str, **claims: Any) -> event_pb2.Run:
-        """Returns the controller's next run in a domain's control lane."""
+    def run(self, domain: str, policy: str, **claims: Any) -> event_pb2.EventBatch:
+        """Returns the controller's next batch in a domain's control lane."""
         subject = f"policies/{policy}"
         spec = policy_pb2.PolicySpec(version="forged")
 
@@ -108,17 +110,17 @@ class Forger:
                 proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims)
 
         self._memory.submit(decide)
-        return _copy(self._memory.commits[-1].runs[0])
+        return _copy(self._memory.commits[-1].batches[0])
 
 
-def changed(run: event_pb2.Run, change: Callable[[event_pb2.Run], None]) -> event_pb2.Run:
-    """Returns a copy of a run with a fault in it."""
-    copy = _copy(run)
+def changed(batch: event_pb2.EventBatch, change: Callable[[event_pb2.EventBatch], None]) -> event_pb2.EventBatch:
+    """Returns a copy of a batch with a fault in it."""
+    copy = _copy(batch)
     change(copy)
     return copy
 
 
-def _copy(run: event_pb2.Run) -> event_pb2.Run:
-    copy = event_pb2.Run()
-    copy.CopyFrom(run)
+def _copy(batch: event_pb2.EventBatch) -> event_pb2.EventBatch:
+    copy = event_pb2.EventBatch()
+    copy.CopyFrom(batch)
     return copy

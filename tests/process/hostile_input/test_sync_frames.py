@@ -26,7 +26,7 @@ def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
 
 def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> None:
     for frame in (
-        {"runs": sync_pb2.Runs()},
+        {"batches": sync_pb2.EventBatches()},
         {"ack": sync_pb2.Ack()},
         {"forward": sync_pb2.Forward()},
         {"chunk": sync_pb2.Chunk()},
@@ -56,29 +56,29 @@ def test_peer_that_is_not_a_child_is_disconnected(
         assert _goodbye(child, reason)
 
 
-def _break_chain(run: event_pb2.Run) -> None:
-    run.signature.chain_hash = bytes(32)
+def _break_chain(batch: event_pb2.EventBatch) -> None:
+    batch.signature.chain_hash = bytes(32)
 
 
-def _break_signature(run: event_pb2.Run) -> None:
-    run.signature.value = bytes(64)
+def _break_signature(batch: event_pb2.EventBatch) -> None:
+    batch.signature.value = bytes(64)
 
 
-def _change_event(run: event_pb2.Run) -> None:
-    run.events[0] = run.events[0] + b"\x00"
+def _change_event(batch: event_pb2.EventBatch) -> None:
+    batch.events[0] = batch.events[0] + b"\x00"
 
 
-def _garble_event(run: event_pb2.Run) -> None:
-    run.events[0] = b"\xff\xff\xff"
+def _garble_event(batch: event_pb2.EventBatch) -> None:
+    batch.events[0] = b"\xff\xff\xff"
 
 
-def _leave_out_events(run: event_pb2.Run) -> None:
-    del run.events[:]
+def _leave_out_events(batch: event_pb2.EventBatch) -> None:
+    del batch.events[:]
 
 
-def _skip_ahead(run: event_pb2.Run) -> None:
-    run.first_sequence += 5
-    run.signature.sequence += 5
+def _skip_ahead(batch: event_pb2.EventBatch) -> None:
+    batch.first_sequence += 5
+    batch.signature.sequence += 5
 
 
 @pytest.mark.parametrize(
@@ -93,42 +93,42 @@ def _skip_ahead(run: event_pb2.Run) -> None:
         (_skip_ahead, "goodbye"),
     ],
 )
-def test_tampered_event_run_has_no_effect(
-    attacked: Attacked, change: Callable[[event_pb2.Run], None], answer: str
+def test_tampered_event_batch_has_no_effect(
+    attacked: Attacked, change: Callable[[event_pb2.EventBatch], None], answer: str
 ) -> None:
     forged = changed(attacked.forger().run(HOSTILE, "forged"), change)
     with attacked.child() as child:
         child.begin()
-        child.send_runs(forged)
+        child.send_batches(forged)
         frame = child.wait_for(answer)
         assert not any(ack.sequence for ack in frame.ack.streams)
     assert attacked.root.policy(HOSTILE, "forged") is None
 
 
-def test_event_run_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
+def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
-        child.send_runs(attacked.forger().run(ROOT, "forged"))
+        child.send_batches(attacked.forger().run(ROOT, "forged"))
         assert ROOT in _goodbye(child, sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR)
     assert attacked.root.policy(ROOT, "forged") is None
 
 
-def test_event_run_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
+def test_event_batch_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
-        child.send_runs(attacked.forger().run("edge-zone-a1", "forged"))
+        child.send_batches(attacked.forger().run("edge-zone-a1", "forged"))
         assert child.wait_for("credit").credit.bytes > 0
     assert attacked.root.policy("edge-zone-a1", "forged") is None
 
 
-def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
+def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
     forger = attacked.forger()
-    run = forger.run(HOSTILE, "replayed")
+    batch = forger.run(HOSTILE, "replayed")
     held = []
     for _ in range(3):
         with attacked.child() as child:
             child.begin()
-            child.send_runs(run)
+            child.send_batches(batch)
             assert child.wait_for("ack").ack.streams[0].sequence == 2
         held.append(attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"])
     assert held == [held[0]] * 3
@@ -138,7 +138,7 @@ def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> 
     fork = attacked.forger().run(HOSTILE, "forked")
     with attacked.child() as child:
         child.begin()
-        child.send_runs(fork)
+        child.send_batches(fork)
         next(child.frames())
     assert attacked.root.policy(HOSTILE, "forked") is None
     assert attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"] == held[0]
@@ -152,10 +152,10 @@ def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_cloc
         return attacked.root.streams(HOSTILE)[f"{ROOT}-control", "control"][0]
 
     before = written_by_root()
-    run = attacked.forger("1-2").run(HOSTILE, "early", hlc=ms_to_hlc(now_ms + year_ms))
+    batch = attacked.forger("1-2").run(HOSTILE, "early", hlc=ms_to_hlc(now_ms + year_ms))
     with attacked.child() as child:
         child.begin()
-        child.send_runs(run)
+        child.send_batches(batch)
         child.wait_for("ack")
     found = attacked.root.policy(HOSTILE, "early")
     assert found is not None

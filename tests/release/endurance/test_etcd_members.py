@@ -163,8 +163,8 @@ async def count_written(cluster: Cluster, federation: LocalFederation) -> Counte
         commits = [event_pb2.Commit.FromString(data) for _, data in await read_all(log)]
     finally:
         await log.close()
-    runs = [run.SerializeToString() for commit in commits for run in commit.runs]
-    events = [event for run in runs for event in event_pb2.RunEvents.FromString(run).events]
+    batches = [batch.SerializeToString() for commit in commits for batch in commit.batches]
+    events = [event for batch in batches for event in event_pb2.BatchEvents.FromString(batch).events]
     return Counter(event.request_id for event in events if event.HasField("policy"))
 
 

@@ -1,4 +1,4 @@
-"""Runs a sample of `python -m tests.hostile` on bundles and event runs, and checks that it detects injected bugs."""
+"""Runs a sample of `python -m tests.hostile` on bundles and event batches, and checks that it detects injected bugs."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import pytest
 
 from federation.rules.keys import KeyRing
 from tests.hostile.attack import SEED, Harmed, attack
+from tests.hostile.batches import Batches, batches
 from tests.hostile.bundles import Bundles, bundles
-from tests.hostile.runs import Runs, runs
 
 
 @pytest.fixture(scope="module")
-def zones_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runs]:
-    with runs(tmp_path_factory.mktemp("runs")) as target:
+def zones_batches(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Batches]:
+    with batches(tmp_path_factory.mktemp("batches")) as target:
         yield target
 
 
-def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
-    attacked = attack("run", zones_runs, SEED, 300)
+def test_hostile_batches_do_no_harm(zones_batches: Batches) -> None:
+    attacked = attack("batch", zones_batches, SEED, 300)
     assert {"CHAIN_MISMATCH", "BATCH_SIGNATURE_INVALID", "OWN_STREAM_AHEAD"} <= set(attacked.outcomes)
 
 
-def test_skipped_signature_check_is_detected(zones_runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipped_signature_check_is_detected(zones_batches: Batches, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyRing, "is_signature_valid", lambda *_: True)
     with pytest.raises(Harmed, match="taken for genuine"):
-        attack("run", zones_runs, SEED, 300)
+        attack("batch", zones_batches, SEED, 300)
 
 
 def test_hostile_bundles_are_harmless_and_a_harmful_one_is_detected(

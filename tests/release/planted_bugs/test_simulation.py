@@ -40,7 +40,7 @@ FIRST_SEEDS = {
     "parents-uncompared": 112,
     "passed-on-forgotten": 66,
     "pruned-at-once": 4,
-    "pruned-runs-unverified": 7,
+    "pruned-batches-unverified": 7,
     "refused-takes-place": 84,
     "signatures-unverified": 24,
     "slots-never-freed": 27,

@@ -145,7 +145,7 @@ class Administrator:
         victim, child = self._fleet.victim, leader_of(zone)
         reading = grants.read_grant(child.state, zone.domain, victim.name)
         signed = read_on(reading, lambda offset: child.commits(offset, 1)[0])
-        if not signed.runs:
+        if not signed.batches:
             return
         parent = leader_of(victim)
         try:

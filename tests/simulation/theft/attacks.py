@@ -70,7 +70,7 @@ class Thief:
         figures.attacks += 1
         figures.attacks_after_revocation += peer.state.theft.knows_of_revocation
         deliver = self._host.connect if self._world.happens(0.6) else self._host.send_bundle
-        deliver(peer, alters_runs=self._world.happens(ALTERING))
+        deliver(peer, alters_batches=self._world.happens(ALTERING))
 
     def _change_identity(self) -> None:
         host, stolen, chance = self._host, self._stolen_incarnation, self._world.chance

@@ -25,7 +25,7 @@ from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import Replica
 from tests.simulation.theft.record import THIEF
 
-#: How long the thief keeps a connection open. Halfway through, it pushes runs that the peer has not asked for.
+#: How long the thief keeps a connection open. Halfway through, it pushes batches that the peer has not asked for.
 VISIT_MS = 120
 
 
@@ -60,7 +60,7 @@ class StolenHost(Controller):
     def dial_soon(self) -> None:
         """Does nothing, because the thief decides when to connect."""
 
-    def connect(self, peer: Replica, *, alters_runs: bool = False) -> None:
+    def connect(self, peer: Replica, *, alters_batches: bool = False) -> None:
         """Dials the parent, or intercepts a child's call, and syncs for a while."""
         world, other = self.fleet.world, peer.controller
         world.trace(f"the thief connects to {other.name}")
@@ -75,47 +75,49 @@ class StolenHost(Controller):
             replica.endpoints[-1].start()
         own_end = self.process.endpoints[-1]
         assert isinstance(own_end, _ThiefEnd)
-        if alters_runs:
-            own_end.greeting = self._alter_missing_runs(peer)
-        world.after(VISIT_MS // 2, lambda: own_end.push(self._list_own_missing_runs(peer)))
+        if alters_batches:
+            own_end.greeting = self._alter_missing_batches(peer)
+        world.after(VISIT_MS // 2, lambda: own_end.push(self._list_own_missing_batches(peer)))
         world.after(VISIT_MS, connection.cut)
 
-    def send_bundle(self, peer: Replica, *, alters_runs: bool = False) -> None:
-        """Gets a bundle imported: an ordinary one, or one with only altered runs or only the thief's runs."""
+    def send_bundle(self, peer: Replica, *, alters_batches: bool = False) -> None:
+        """Gets a bundle imported: an ordinary one, or one with only altered batches or only the thief's batches."""
         world = self.fleet.world
         bundle = export_bundle(self.process, peer.controller, {})
-        if alters_runs and (runs := self._alter_missing_runs(peer)):
-            bundle = bundle._replace(runs=runs)
+        if alters_batches and (batches := self._alter_missing_batches(peer)):
+            bundle = bundle._replace(batches=batches)
         elif world.happens(0.5):
-            bundle = bundle._replace(runs=self._list_own_missing_runs(peer))
+            bundle = bundle._replace(batches=self._list_own_missing_batches(peer))
             del bundle.manifest.held[:]
         import_bundle(peer, bundle, lambda error: world.trace(f"the thief's bundle at {peer.name}: {error}"))
 
-    def _list_missing_runs(self, peer: Replica) -> list[tuple[StreamId, event_pb2.Run]]:
+    def _list_missing_batches(self, peer: Replica) -> list[tuple[StreamId, event_pb2.EventBatch]]:
         commits = self.process.commits(0, len(self.log.commits))
-        runs = ((stream_from_message(run.stream), run) for each in commits for run in each.runs)
-        return [(at, run) for at, run in runs if run.signature.sequence > peer.state.received(at)]
+        batches = ((stream_from_message(batch.stream), batch) for each in commits for batch in each.batches)
+        return [(at, batch) for at, batch in batches if batch.signature.sequence > peer.state.received(at)]
 
-    def _list_own_missing_runs(self, peer: Replica) -> list[event_pb2.Run]:
-        """Returns runs with the stolen signature. Those outside the subtree come last, as they may end the session."""
+    def _list_own_missing_batches(self, peer: Replica) -> list[event_pb2.EventBatch]:
+        """Returns batches with the stolen signature. Those outside the subtree come last, as they may end the
+        session.
+        """
         theft = self.fleet.history.theft
-        runs = [run for stream, run in self._list_missing_runs(peer) if stream in theft.streams]
-        return sorted(runs, key=lambda run: run.stream.domain not in theft.subtree)
+        batches = [batch for stream, batch in self._list_missing_batches(peer) if stream in theft.streams]
+        return sorted(batches, key=lambda batch: batch.stream.domain not in theft.subtree)
 
-    def _alter_missing_runs(self, peer: Replica) -> list[event_pb2.Run]:
-        """Returns other writers' runs whose last event is altered, and whose first event is presented as pruned."""
-        runs: dict[StreamId, event_pb2.Run] = {}
-        for stream, run in self._list_missing_runs(peer):
-            if stream.origin.controller == self.name or stream in runs or is_pruned(run.events[-1]):
+    def _alter_missing_batches(self, peer: Replica) -> list[event_pb2.EventBatch]:
+        """Returns other writers' batches whose last event is altered, and whose first event is presented as pruned."""
+        batches: dict[StreamId, event_pb2.EventBatch] = {}
+        for stream, batch in self._list_missing_batches(peer):
+            if stream.origin.controller == self.name or stream in batches or is_pruned(batch.events[-1]):
                 continue
-            runs[stream] = altered = event_pb2.Run.FromString(run.SerializeToString())
-            event = event_pb2.Event.FromString(run.events[-1])
+            batches[stream] = altered = event_pb2.EventBatch.FromString(batch.SerializeToString())
+            event = event_pb2.Event.FromString(batch.events[-1])
             event.principal = f"{THIEF}altered"
-            placeholders = (PRUNED_EVENT, build_placeholder(run.events[0]))
+            placeholders = (PRUNED_EVENT, build_placeholder(batch.events[0]))
             altered.events[0] = self.fleet.world.chance.choice(placeholders)
             altered.events[-1] = event.SerializeToString()
-        self.fleet.history.theft.altered_streams.update(runs)
-        return list(runs.values())
+        self.fleet.history.theft.altered_streams.update(batches)
+        return list(batches.values())
 
 
 class _UncheckedState(ObservedState):
@@ -155,7 +157,7 @@ class _StolenReplica(Replica):
 class _UntrustingEnd(Endpoint):
     """An end of the thief's connection, on which rejections and protocol errors are no bugs."""
 
-    def _may_be_refused(self, stream: StreamId, run: event_pb2.Run) -> bool:
+    def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
         return True
 
     def _acknowledged(self, effect: Acknowledged) -> None:
@@ -168,17 +170,17 @@ class _UntrustingEnd(Endpoint):
 class _ThiefEnd(_UntrustingEnd):
     """Never repairs a fork, and never stores a revocation."""
 
-    #: Runs that it sends ahead of all others.
-    greeting: Iterable[event_pb2.Run] = ()
+    #: Batches that it sends ahead of all others.
+    greeting: Iterable[event_pb2.EventBatch] = ()
 
-    def push(self, runs: Iterable[event_pb2.Run]) -> None:
-        """Sends runs regardless of the link's scope and the peer's positions."""
+    def push(self, batches: Iterable[event_pb2.EventBatch]) -> None:
+        """Sends batches regardless of the link's scope and the peer's positions."""
         if self.open:
-            self._perform(Send(sync_pb2.Frame(runs=sync_pb2.Runs(runs=[run]))) for run in runs)
+            self._perform(Send(sync_pb2.Frame(batches=sync_pb2.EventBatches(batches=[batch]))) for batch in batches)
 
     def _read(self, effect: Any) -> Iterable[Any]:
-        runs, self.greeting = self.greeting, ()
-        self.push(runs)
+        batches, self.greeting = self.greeting, ()
+        self.push(batches)
         return super()._read(effect)
 
     def _compare(self, answer: Any) -> None:

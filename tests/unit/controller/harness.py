@@ -319,12 +319,12 @@ class Controller:
         await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), record, "user:test")
 
     async def receive_from(self, other: Controller) -> None:
-        """Receives all missing runs of the other controller's log, as in a sync session."""
+        """Receives all missing batches of the other controller's log, as in a sync session."""
         offset = 0
         while commits := await other.replica.read_commits(offset, 1 << 20):
             for commit in commits:
-                for run in commit.runs:
-                    receipt = await self.submit(lambda p, run=run: p.receive(other.name, run))  # type: ignore[misc]
+                for batch in commit.batches:
+                    receipt = await self.submit(lambda p, batch=batch: p.receive(other.name, batch))  # type: ignore[misc]
                     assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), receipt
             offset += len(commits)
 

@@ -87,15 +87,15 @@ async def zone_served(
 
 
 async def hand_over(sender: MemoryController, receiver: Controller) -> None:
-    """Gives a controller all runs of another controller's log, as a sync session does."""
+    """Gives a controller all batches of another controller's log, as a sync session does."""
 
-    def take(proposal: Proposal, run: event_pb2.Run) -> ReceiveResult:
-        return proposal.receive(sender.name, run)
+    def take(proposal: Proposal, batch: event_pb2.EventBatch) -> ReceiveResult:
+        return proposal.receive(sender.name, batch)
 
     for commit in sender.commits:
-        for run in commit.runs:
-            if run.stream.controller != receiver.replica.config.controller.id:
-                await receiver.replica.journal().submit(partial(take, run=run))
+        for batch in commit.batches:
+            if batch.stream.controller != receiver.replica.config.controller.id:
+                await receiver.replica.journal().submit(partial(take, batch=batch))
 
 
 async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from federation.events import aspects
-from federation.events.aspects import RUN_DECISION
+from federation.events.aspects import BATCH_DECISION
 from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -42,20 +42,20 @@ def stream_of(controller: MemoryController, lane: Lane = Lane.CONTROL) -> Stream
     return StreamId(controller.identity.domain, controller.identity.origin, lane)
 
 
-def runs_of(*controllers: MemoryController) -> list[event_pb2.Run]:
+def batches_of(*controllers: MemoryController) -> list[event_pb2.EventBatch]:
     """Returns everything that these controllers wrote."""
     return [
-        run
+        batch
         for controller in controllers
         for commit in controller.commits
-        for run in commit.runs
-        if run.stream.controller == controller.name
+        for batch in commit.batches
+        if batch.stream.controller == controller.name
     ]
 
 
-def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> ReceiveResult:
+def taken(at: MemoryController, batch: event_pb2.EventBatch, peer: str = "a peer") -> ReceiveResult:
     def receive(proposal: Proposal) -> ReceiveResult:
-        return proposal.receive(peer, run)
+        return proposal.receive(peer, batch)
 
     return at.submit(receive)
 
@@ -72,40 +72,40 @@ def records(state: FederationState) -> dict[str, object]:
     }
 
 
-def held_by_old_key(tree: Tree) -> event_pb2.Run:
-    """Returns a run at the region that was signed with an old key, before the region knew about the new one."""
+def held_by_old_key(tree: Tree) -> event_pb2.EventBatch:
+    """Returns a batch at the region that was signed with an old key, before the region knew about the new one."""
     old = tree.zone.signer
     event = event_pb2.Event(
         hlc=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("late"))
     ).SerializeToString()
     stream = stream_of(tree.zone, Lane.STATE)
-    run = event_pb2.Run(
+    batch = event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
         signature=sign_chain(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
-    assert taken(tree.region, run) is ReceiveResult.ACCEPTED
+    assert taken(tree.region, batch) is ReceiveResult.ACCEPTED
     tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"
-    return run
+    return batch
 
 
 def decide(
-    by: MemoryController, run: event_pb2.Run, decision_: controller_pb2.BatchDecision, **changes: object
+    by: MemoryController, batch: event_pb2.EventBatch, decision_: controller_pb2.BatchDecision, **changes: object
 ) -> None:
     decision = records_pb2.UnappliedBatchDecision(
-        controller=run.stream.controller,
-        domain=run.stream.domain,
-        incarnation=run.stream.incarnation,
-        lane=run.stream.lane,
-        first_sequence=run.first_sequence,
-        last_sequence=run.signature.sequence,
-        chain_hash=run.signature.chain_hash,
+        controller=batch.stream.controller,
+        domain=batch.stream.domain,
+        incarnation=batch.stream.incarnation,
+        lane=batch.stream.lane,
+        first_sequence=batch.first_sequence,
+        last_sequence=batch.signature.sequence,
+        chain_hash=batch.signature.chain_hash,
         decision=decision_,
         reason="an operator looked",
     )
     for name, value in changes.items():
         setattr(decision, name, value)
-    by.submit(lambda p: p.write(run.stream.domain, "runs/x", RUN_DECISION, decision, principal="x"))
+    by.submit(lambda p: p.write(batch.stream.domain, "batches/x", BATCH_DECISION, decision, principal="x"))

@@ -61,7 +61,7 @@ class Side:
         self.live = 0
         self.closed: Close | None = None
         self.results: list[ReceiveResult] = []
-        #: Received runs that are not in the log yet. Only if a test delays them.
+        #: Received batches that are not in the log yet. Only if a test delays them.
         self.held: list[Ingest] = []
         self.holds_ingests = False
         #: The result of a comparison, if something must be done about it.
@@ -117,9 +117,9 @@ class Side:
         outcome = read_on(self._comparing, self.controller.read, answer)
         if isinstance(outcome, sync_pb2.FindFork):
             self.carry_out([Send(sync_pb2.Frame(find_fork=outcome))])
-        elif isinstance(outcome, sync_pb2.ShowRun):
-            self.carry_out([Send(sync_pb2.Frame(show_run=outcome))])
-        elif isinstance(outcome, event_pb2.Run):
+        elif isinstance(outcome, sync_pb2.ShowBatch):
+            self.carry_out([Send(sync_pb2.Frame(show_batch=outcome))])
+        elif isinstance(outcome, event_pb2.EventBatch):
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
         elif outcome == fork_search.ForkResult(withheld=outcome.withheld):
             self.session.withhold(outcome.withheld)
@@ -134,25 +134,27 @@ class Side:
             self.carry_out([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
-        elif frame.HasField("show_run"):
-            shown = read_on(fork_search.answer_show_run(self.controller.state, frame.show_run), self.controller.read)
-            self.carry_out([Send(sync_pb2.Frame(run_shown=shown))])
-        elif frame.HasField("run_shown"):
-            self._compare(frame.run_shown)
+        elif frame.HasField("show_batch"):
+            shown = read_on(
+                fork_search.answer_show_batch(self.controller.state, frame.show_batch), self.controller.read
+            )
+            self.carry_out([Send(sync_pb2.Frame(batch_shown=shown))])
+        elif frame.HasField("batch_shown"):
+            self._compare(frame.batch_shown)
         else:
             self.passed.append(frame)
 
     def ingest(self, effect: Ingest) -> None:
-        """Commits received runs, and tells the session."""
+        """Commits received batches, and tells the session."""
         scope = self.session.scope
         results = self.controller.submit(
-            lambda proposal: [receive_on_link(proposal, scope, run) for run in effect.runs]
+            lambda proposal: [receive_on_link(proposal, scope, batch) for batch in effect.batches]
         )
         self.results += results
-        for run, result in zip(effect.runs, results, strict=True):
+        for batch, result in zip(effect.batches, results, strict=True):
             if result is ReceiveResult.KEY_AWAITED:
-                self.session.await_key(run.signature.key_id)
-        streams = [stream_from_message(run.stream) for run in effect.runs]
+                self.session.await_key(batch.signature.key_id)
+        streams = [stream_from_message(batch.stream) for batch in effect.batches]
         self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()
 
@@ -174,9 +176,9 @@ class Side:
         """Kinds of the frames sent, in order."""
         return [frame.WhichOneof("kind") or "none" for frame in self.sent]
 
-    def runs_sent(self) -> list[event_pb2.Run]:
+    def batches_sent(self) -> list[event_pb2.EventBatch]:
         """Runs sent, in order."""
-        return [run for frame in self.sent for run in frame.runs.runs]
+        return [batch for frame in self.sent for batch in frame.batches.batches]
 
 
 def exchange(*sides: Side) -> None:

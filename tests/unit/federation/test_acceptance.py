@@ -6,7 +6,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, CERTIFICATE_AUTHORITY, POLICY, TIMESTAMP_CAP
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
+from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_batch, check_event
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, records_pb2
@@ -14,40 +14,40 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
 
-#: Of runs whose signature does not matter.
+#: Of batches whose signature does not matter.
 SIGNATURE = event_pb2.BatchSignature()
 
 
 def pending(reason: str) -> str:
-    """The reason of a run that later records may bring into effect."""
+    """The reason of a batch that later records may bring into effect."""
     assert reason in PENDING_REASONS
     return reason
 
 
 def refused(reason: str) -> str:
-    """The reason of a run that is quarantined."""
+    """The reason of a batch that is quarantined."""
     assert reason not in PENDING_REASONS
     return reason
 
 
 class Judge:
-    """What one controller knows of keys and authority, and its verdict on others' runs."""
+    """What one controller knows of keys and authority, and its verdict on others' batches."""
 
     def __init__(self, knows: MemoryController) -> None:
         self.decoder = knows.state.decoder
         self.keys = knows.state.keys
         self.table = knows.state.authority
 
-    def run(self, run: event_pb2.Run, *, verified: bool = False) -> str:
-        stream = stream_from_message(run.stream)
-        first = self.decoder.decode(stream, run.first_sequence, run.events[0])
-        return check_run(stream, run.signature, first, self.keys, self.table, verified=verified)
+    def run(self, batch: event_pb2.EventBatch, *, verified: bool = False) -> str:
+        stream = stream_from_message(batch.stream)
+        first = self.decoder.decode(stream, batch.first_sequence, batch.events[0])
+        return check_batch(stream, batch.signature, first, self.keys, self.table, verified=verified)
 
-    def event(self, run: event_pb2.Run) -> str:
-        stream = stream_from_message(run.stream)
-        write = self.decoder.decode(stream, run.first_sequence, run.events[0])
+    def event(self, batch: event_pb2.EventBatch) -> str:
+        stream = stream_from_message(batch.stream)
+        write = self.decoder.decode(stream, batch.first_sequence, batch.events[0])
         assert write is not None
-        return check_event(stream, write, run.signature, self.keys, self.table)
+        return check_event(stream, write, batch.signature, self.keys, self.table)
 
 
 @pytest.fixture
@@ -60,8 +60,8 @@ def region(root: MemoryController) -> MemoryController:
     return controller_below(root, "region-a-control", "region-a")
 
 
-def last_run(controller: MemoryController) -> event_pb2.Run:
-    return controller.commits[-1].runs[-1]
+def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
+    return controller.commits[-1].batches[-1]
 
 
 # Genesis.
@@ -69,14 +69,14 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
 
 def test_genesis_signed_by_the_root_key_activates_the_root_controller(root: MemoryController) -> None:
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
-    assert Judge(newcomer).run(root.commits[0].runs[0]) == ""
+    assert Judge(newcomer).run(root.commits[0].batches[0]) == ""
     assert newcomer.state.authority.get_path(ROOT) == (ROOT,)
     assert newcomer.state.keys.find_domain(root.name) == ROOT
 
 
 def test_genesis_signed_by_another_root_key_stays_pending(root: MemoryController) -> None:
     stranger = MemoryController("stranger", "anywhere", Ed25519Signer.generate())
-    assert Judge(stranger).run(root.commits[0].runs[0]) == pending("ROOT_UNKNOWN")
+    assert Judge(stranger).run(root.commits[0].batches[0]) == pending("ROOT_UNKNOWN")
     assert stranger.state.authority.records == {}
 
 
@@ -85,7 +85,7 @@ def test_genesis_is_valid_only_as_the_first_event_of_its_stream(
     root: MemoryController, changed: dict[str, object]
 ) -> None:
     stream = StreamId(ROOT, root.identity.origin, Lane.CONTROL)
-    write = root.state.decoder.decode(stream, 1, root.commits[0].runs[0].events[0])
+    write = root.state.decoder.decode(stream, 1, root.commits[0].batches[0].events[0])
     assert write is not None
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
     assert not adopt_genesis(write._replace(**changed), stream, keys, AuthorityTable())  # type: ignore[arg-type]
@@ -106,17 +106,17 @@ def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
 # Keys.
 
 
-def test_run_waits_until_its_key_is_known(root: MemoryController, region: MemoryController) -> None:
+def test_batch_waits_until_its_key_is_known(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
-    assert Judge(newcomer).run(last_run(region)) == pending("KEY_UNKNOWN")
-    assert Judge(root).run(last_run(region)) == ""
+    assert Judge(newcomer).run(last_batch(region)) == pending("KEY_UNKNOWN")
+    assert Judge(root).run(last_batch(region)) == ""
 
 
-def test_run_with_a_forged_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
+def test_batch_with_a_forged_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    forged = event_pb2.Run()
-    forged.CopyFrom(last_run(region))
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(last_batch(region))
     forged.signature.value = bytes(64)
     assert Judge(root).run(forged) == refused("BATCH_SIGNATURE_INVALID")
 
@@ -132,16 +132,16 @@ def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> No
 # Reach.
 
 
-def test_run_in_an_undeclared_domain_waits(root: MemoryController, region: MemoryController) -> None:
+def test_batch_in_an_undeclared_domain_waits(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("edge-a9", "v1")
-    assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).run(last_batch(region)) == pending("DOMAIN_UNKNOWN")
 
 
 def test_declaration_within_the_writers_subtree_creates_the_domain(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.declare("edge-a1", "region-a")
-    assert Judge(root).run(last_run(region)) == ""
+    assert Judge(root).run(last_batch(region)) == ""
 
 
 def test_declaration_outside_the_writers_subtree_creates_no_domain(
@@ -149,14 +149,14 @@ def test_declaration_outside_the_writers_subtree_creates_no_domain(
 ) -> None:
     region.receive_from(root)
     region.declare("stolen", ROOT)
-    assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).run(last_batch(region)) == pending("DOMAIN_UNKNOWN")
 
 
 @pytest.mark.parametrize("domain", [ROOT, "region-b"])
 def test_writer_is_limited_to_its_own_subtree(root: MemoryController, region: MemoryController, domain: str) -> None:
     root.declare("region-b", ROOT)
     region.write_policy(domain, "v1")
-    assert Judge(root).run(last_run(region)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).run(last_batch(region)) == refused("OUT_OF_SCOPE")
 
 
 def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
@@ -177,37 +177,39 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     root.receive_from(other)
 
     region.write_policy("region-a", "v1")
-    assert Judge(root).run(last_run(region)) == ""
+    assert Judge(root).run(last_batch(region)) == ""
     namesake.write_policy("region-a", "v1")
-    assert Judge(root).run(last_run(namesake)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).run(last_batch(namesake)) == refused("OUT_OF_SCOPE")
     namesake.write_policy("cell-b", "v1")
-    assert Judge(root).run(last_run(namesake)) == ""
+    assert Judge(root).run(last_batch(namesake)) == ""
 
 
 # What an event claims.
 
 
-def authority_run(writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord) -> event_pb2.Run:
+def authority_batch(
+    writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord
+) -> event_pb2.EventBatch:
     writer.submit(lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x"))
-    return last_run(writer)
+    return last_batch(writer)
 
 
 def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryController) -> None:
     record = region.state.authority.records["region-a"]
-    run = authority_run(region, "region-a", record)
-    assert Judge(root).event(run) == refused("SELF_GRANT")
+    batch = authority_batch(region, "region-a", record)
+    assert Judge(root).event(batch) == refused("SELF_GRANT")
 
 
-def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
+def authorities_batch(writer: MemoryController, domain: str) -> event_pb2.EventBatch:
     record = records_pb2.CertificateAuthority(domain=domain)
     writer.submit(lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, record, principal="x"))
-    return last_run(writer)
+    return last_batch(writer)
 
 
 def test_only_the_root_can_declare_its_own_ca(root: MemoryController, region: MemoryController) -> None:
-    assert Judge(root).event(authorities_run(root, ROOT)) == ""
-    assert Judge(root).event(authorities_run(root, "region-a")) == ""
-    self_made = authorities_run(region, "region-a")
+    assert Judge(root).event(authorities_batch(root, ROOT)) == ""
+    assert Judge(root).event(authorities_batch(root, "region-a")) == ""
+    self_made = authorities_batch(region, "region-a")
     assert Judge(root).event(self_made) == refused("SELF_GRANT")
 
 
@@ -215,8 +217,8 @@ def test_grant_in_another_domains_stream_is_quarantined(root: MemoryController, 
     region.declare("edge-a1", "region-a")
     region.declare("edge-a2", "region-a")
     root.receive_from(region)
-    run = authority_run(region, "edge-a1", region.state.authority.records["edge-a2"])
-    assert Judge(root).event(run) == refused("WRONG_DOMAIN")
+    batch = authority_batch(region, "edge-a1", region.state.authority.records["edge-a2"])
+    assert Judge(root).event(batch) == refused("WRONG_DOMAIN")
 
 
 def test_domain_keeps_its_parent(root: MemoryController, region: MemoryController) -> None:
@@ -225,8 +227,8 @@ def test_domain_keeps_its_parent(root: MemoryController, region: MemoryControlle
     moved = authority_pb2.AuthorityRecord()
     moved.CopyFrom(region.state.authority.records["edge-a1"])
     moved.parent = ROOT
-    run = authority_run(region, "edge-a1", moved)
-    assert Judge(root).event(run) == refused("PARENT_CHANGED")
+    batch = authority_batch(region, "edge-a1", moved)
+    assert Judge(root).event(batch) == refused("PARENT_CHANGED")
 
 
 def policy_with_term(term: tuple[int, ...]) -> tuple[StreamId, Write]:
@@ -282,7 +284,7 @@ def test_ordinary_write_under_an_unknown_term_is_accepted_and_ranks_lowest(
 # Timestamp caps.
 
 
-def timestamp_cap_run(writer: MemoryController, domain: str, **fields: object) -> event_pb2.Run:
+def timestamp_cap_batch(writer: MemoryController, domain: str, **fields: object) -> event_pb2.EventBatch:
     record = records_pb2.TimestampCap(
         controller="edge-a1-control",
         incarnation="1",
@@ -294,7 +296,7 @@ def timestamp_cap_run(writer: MemoryController, domain: str, **fields: object) -
     for name, value in fields.items():
         setattr(record, name, value)
     writer.submit(lambda p: p.write(domain, "timestamp-caps/x", TIMESTAMP_CAP, record, principal="x"))
-    return last_run(writer)
+    return last_batch(writer)
 
 
 def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
@@ -302,15 +304,15 @@ def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     root.receive_from(region)
-    assert Judge(root).event(timestamp_cap_run(region, "edge-a1")) == ""
-    assert Judge(root).event(timestamp_cap_run(zone, "edge-a1", controller=zone.name)) == ""
-    run = timestamp_cap_run(zone, "edge-a1", controller=region.name)
-    assert Judge(root).event(run) == refused("NOT_ABOVE_ORIGIN")
+    assert Judge(root).event(timestamp_cap_batch(region, "edge-a1")) == ""
+    assert Judge(root).event(timestamp_cap_batch(zone, "edge-a1", controller=zone.name)) == ""
+    batch = timestamp_cap_batch(zone, "edge-a1", controller=region.name)
+    assert Judge(root).event(batch) == refused("NOT_ABOVE_ORIGIN")
 
 
 def test_timestamp_cap_for_an_unknown_origin_waits(root: MemoryController, region: MemoryController) -> None:
-    run = timestamp_cap_run(region, "region-a")
-    assert Judge(root).event(run) == pending("KEY_UNKNOWN")
+    batch = timestamp_cap_batch(region, "region-a")
+    assert Judge(root).event(batch) == pending("KEY_UNKNOWN")
 
 
 @pytest.mark.parametrize("lane", [0, 99])

@@ -20,7 +20,7 @@ def test_event_is_located_in_its_commit() -> None:
 
 def test_timestamps_are_monotonic_per_stream_and_capped_by_arrival_time() -> None:
     found = index()
-    assert [found.run_timestamp(run) for run in (-1, 0, 1, 2)] == [
+    assert [found.batch_timestamp(batch) for batch in (-1, 0, 1, 2)] == [
         0,
         ms_to_hlc(900),
         ms_to_hlc(900),
@@ -28,8 +28,8 @@ def test_timestamps_are_monotonic_per_stream_and_capped_by_arrival_time() -> Non
     ]
     assert found.clamp_timestamp(1, ms_to_hlc(800)) == ms_to_hlc(900)
     assert found.clamp_timestamp(2, ms_to_hlc(2000)) == ms_to_hlc(2000)
-    assert [found.first_run_after(ms_to_hlc(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
-    assert [found.find_run(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
+    assert [found.first_batch_after(ms_to_hlc(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
+    assert [found.find_batch(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
 
 
 def test_commit_maps_to_its_last_event() -> None:

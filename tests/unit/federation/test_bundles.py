@@ -8,7 +8,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.bundles import BundleChecker, BundleSelection, RunStatus, clamp_peer_positions, stream_positions
+from federation.sync.bundles import BatchStatus, BundleChecker, BundleSelection, clamp_peer_positions, stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.receive import ReceiveResult
@@ -43,32 +43,32 @@ def up(region: MemoryController) -> LinkScope:
 
 def selected(
     controller: MemoryController, scope: LinkScope, held: dict[StreamId, int], step: int = 3
-) -> Iterator[event_pb2.Run]:
-    """The runs of a bundle, the log being read a few commits at a time."""
+) -> Iterator[event_pb2.EventBatch]:
+    """The batches of a bundle, the log being read a few commits at a time."""
     selection = BundleSelection(controller.state, scope.is_sent, held)
     while (reading := selection.next_read()) is not None:
         at = reading.first_offset
         commits = controller.commits[at : at + step]
         selection.add_commits(reading, commits)
-        yield from selection.runs()
+        yield from selection.batches()
 
 
-def own_runs(region: MemoryController) -> list[event_pb2.Run]:
-    """The runs of a bundle that the region itself wrote."""
-    runs = selected(region, up(region), {})
-    return [run for run in runs if run.stream.controller == region.name]
+def own_batches(region: MemoryController) -> list[event_pb2.EventBatch]:
+    """The batches of a bundle that the region itself wrote."""
+    batches = selected(region, up(region), {})
+    return [batch for batch in batches if batch.stream.controller == region.name]
 
 
-def take_in(controller: MemoryController, peer: str, runs: list[event_pb2.Run]) -> list[ReceiveResult]:
-    return [controller.submit(lambda p, run=run: p.receive(peer, run)) for run in runs]  # type: ignore[misc]
+def take_in(controller: MemoryController, peer: str, batches: list[event_pb2.EventBatch]) -> list[ReceiveResult]:
+    return [controller.submit(lambda p, batch=batch: p.receive(peer, batch)) for batch in batches]  # type: ignore[misc]
 
 
 def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, region: MemoryController) -> None:
     for number in range(7):
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
-    runs = list(selected(region, up(region), {}))
-    assert set(take_in(root, region.name, runs)) <= {ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE}
+    batches = list(selected(region, up(region), {}))
+    assert set(take_in(root, region.name, batches)) <= {ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE}
     for stream, held in region.state.streams.items():
         if up(region).is_sent(stream) and stream.origin.controller != root.name:
             assert root.state.received(stream) == held.received
@@ -80,8 +80,8 @@ def test_next_bundle_omits_acknowledged_events(root: MemoryController, region: M
     take_in(root, region.name, list(selected(region, up(region), {})))
     said = stream_positions(root.state, down(root).is_accepted)
     region.write_policy("region-a", "second")
-    runs = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
-    assert sum(len(run.events) for run in runs) == 1
+    batches = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
+    assert sum(len(batch.events) for batch in batches) == 1
 
 
 def write_node(region: MemoryController, name: str) -> None:
@@ -101,16 +101,16 @@ def test_log_is_read_once_in_order(region: MemoryController) -> None:
         commits = region.commits[reading.first_offset : reading.first_offset + 2]
         read += [commit.offset for commit in commits]
         selection.add_commits(reading, commits)
-        lanes += [run.stream.lane for run in selection.runs()]
+        lanes += [batch.stream.lane for batch in selection.batches()]
     assert read == list(range(read[0], region.state.next_offset))
     # What is stated between others stays there.
     assert lanes.index(int(Lane.STATE)) < len(lanes) - lanes[::-1].index(int(Lane.CONTROL))
 
 
 def test_audit_events_are_not_sent_downstream(root: MemoryController, region: MemoryController) -> None:
-    runs = list(selected(root, down(root), {}))
-    assert runs
-    assert Lane.AUDIT not in {Lane(run.stream.lane) for run in runs}
+    batches = list(selected(root, down(root), {}))
+    assert batches
+    assert Lane.AUDIT not in {Lane(batch.stream.lane) for batch in batches}
 
 
 def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController, region: MemoryController) -> None:
@@ -120,21 +120,21 @@ def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController,
     while (reading := selection.next_read()) is not None:
         region.write_policy("region-a", "meanwhile")
         selection.add_commits(reading, region.commits[reading.first_offset :])
-        count += sum(len(run.events) for run in selection.runs())
+        count += sum(len(batch.events) for batch in selection.batches())
     assert count == expected
 
 
-def test_checker_classifies_runs_without_applying_them(root: MemoryController, region: MemoryController) -> None:
+def test_checker_classifies_batches_without_applying_them(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     region.write_policy("region-a", "second")
-    runs = list(selected(region, up(region), {}, step=1))
+    batches = list(selected(region, up(region), {}, step=1))
     before = root.state.next_offset
     follower = BundleChecker(down(root))
-    assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
+    assert {follower.classify(batch) for batch in batches} <= {BatchStatus.NEW, BatchStatus.APPLIED}
     assert root.state.next_offset == before
-    take_in(root, region.name, runs)
+    take_in(root, region.name, batches)
     again = BundleChecker(down(root))
-    assert {again.classify(run) for run in runs} == {RunStatus.APPLIED}
+    assert {again.classify(batch) for batch in batches} == {BatchStatus.APPLIED}
 
 
 def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryController) -> None:
@@ -142,7 +142,7 @@ def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryCo
         region.write_policy("region-a", version)
     *_, last = [r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
     follower = BundleChecker(down(root))
-    assert follower.classify(last) is RunStatus.GAP
+    assert follower.classify(last) is BatchStatus.GAP
     [missing] = follower.missing.values()
     held = root.state.received(missing.stream)
     assert (missing.first_sequence, missing.last_sequence) == (held + 1, last.first_sequence - 1)
@@ -152,52 +152,52 @@ def test_different_events_with_the_same_sequence_numbers_indicate_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    runs = list(selected(region, up(region), {}))
-    take_in(root, region.name, runs)
-    run = event_pb2.Run()
-    run.CopyFrom(runs[-1])
-    run.signature.chain_hash = bytes(32)
-    assert BundleChecker(down(root)).classify(run) is RunStatus.ROLLBACK
+    batches = list(selected(region, up(region), {}))
+    take_in(root, region.name, batches)
+    batch = event_pb2.EventBatch()
+    batch.CopyFrom(batches[-1])
+    batch.signature.chain_hash = bytes(32)
+    assert BundleChecker(down(root)).classify(batch) is BatchStatus.ROLLBACK
 
 
-def test_run_that_does_not_extend_the_stored_chain_indicates_a_rollback(
+def test_batch_that_does_not_extend_the_stored_chain_indicates_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    [run] = own_runs(region)
-    changed = event_pb2.Run()
-    changed.CopyFrom(run)
+    [batch] = own_batches(region)
+    changed = event_pb2.EventBatch()
+    changed.CopyFrom(batch)
     changed.events[-1] = changed.events[-1] + b"\x30\x01"
-    assert BundleChecker(down(root)).classify(changed) is RunStatus.ROLLBACK
+    assert BundleChecker(down(root)).classify(changed) is BatchStatus.ROLLBACK
 
 
 def test_signature_that_does_not_match_its_known_key_is_forged(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    [run] = own_runs(region)
-    changed = event_pb2.Run()
-    changed.CopyFrom(run)
+    [batch] = own_batches(region)
+    changed = event_pb2.EventBatch()
+    changed.CopyFrom(batch)
     changed.signature.value = bytes(64)
-    assert BundleChecker(down(root)).classify(changed) is RunStatus.FORGED
+    assert BundleChecker(down(root)).classify(changed) is BatchStatus.FORGED
 
 
 def test_child_can_send_only_its_own_subtree(root: MemoryController, region: MemoryController) -> None:
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "theirs")
-    [run] = [
+    [batch] = [
         r
         for r in selected(other, scope_of(other, PeerRole.PARENT, "global"), {})
         if r.stream.domain == "region-b" and r.stream.controller == other.name
     ]
-    assert BundleChecker(down(root)).classify(run) is RunStatus.DECLINED
-    run.stream.domain = "global"
-    assert BundleChecker(down(root)).classify(run) is RunStatus.OUT_OF_SCOPE
+    assert BundleChecker(down(root)).classify(batch) is BatchStatus.DECLINED
+    batch.stream.domain = "global"
+    assert BundleChecker(down(root)).classify(batch) is BatchStatus.OUT_OF_SCOPE
 
 
-def test_malformed_run_is_blamed_on_the_sender(root: MemoryController) -> None:
+def test_malformed_batch_is_blamed_on_the_sender(root: MemoryController) -> None:
     with pytest.raises(InvalidWrite):
-        BundleChecker(down(root)).classify(event_pb2.Run())
+        BundleChecker(down(root)).classify(event_pb2.EventBatch())
 
 
 def test_peer_with_a_different_head_is_sent_the_entire_stream(region: MemoryController) -> None:
@@ -220,9 +220,9 @@ def test_peer_position_is_clamped_to_the_local_position(region: MemoryController
     assert held == said.sequence - 10
 
 
-def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleChecker:
+def followed(controller: MemoryController, batches: list[event_pb2.EventBatch]) -> BundleChecker:
     follower = BundleChecker(down(controller))
-    assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
+    assert {follower.classify(batch) for batch in batches} <= {BatchStatus.NEW, BatchStatus.APPLIED}
     return follower
 
 
@@ -231,53 +231,53 @@ def test_second_pass_reuses_verification_results(
 ) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
-    runs = list(selected(region, up(region), {}, step=1))
-    again = followed(root, runs).second_pass()
+    batches = list(selected(region, up(region), {}, step=1))
+    again = followed(root, batches).second_pass()
 
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a signature was computed again")
 
-    monkeypatch.setattr("federation.writes.run_verification.matches_signature", refuse)
+    monkeypatch.setattr("federation.writes.batch_verification.matches_signature", refuse)
     monkeypatch.setattr(root.state.keys.verifier, "verify", refuse)
-    new = [run for run in runs if run.signature.sequence > held_of(root, run)]
+    new = [batch for batch in batches if batch.signature.sequence > held_of(root, batch)]
     assert len(new) >= 5
-    for run in new:
-        found = again.verify_run(run)
+    for batch in new:
+        found = again.verify_batch(batch)
         assert found is not None
-        assert root.submit(lambda p: p.receive(region.name, run, found)) is ReceiveResult.ACCEPTED  # noqa: B023
+        assert root.submit(lambda p: p.receive(region.name, batch, found)) is ReceiveResult.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
         stream for stream, held in root.state.streams.items() if held.chain_hash == region.state.chain_hash(stream)
     }
 
 
-def held_of(controller: MemoryController, run: event_pb2.Run) -> int:
-    return controller.state.received(stream_from_message(run.stream))
+def held_of(controller: MemoryController, batch: event_pb2.EventBatch) -> int:
+    return controller.state.received(stream_from_message(batch.stream))
 
 
-def test_second_pass_does_not_preverify_runs_that_overlap_stored_events(
+def test_second_pass_does_not_preverify_batches_that_overlap_stored_events(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
     take_in(root, region.name, list(selected(region, up(region), {})))
     region.write_policy("region-a", "second")
-    runs = own_runs(region)
-    again = followed(root, runs).second_pass()
-    overlapping = [run for run in runs if run.first_sequence <= held_of(root, run)]
+    batches = own_batches(region)
+    again = followed(root, batches).second_pass()
+    overlapping = [batch for batch in batches if batch.first_sequence <= held_of(root, batch)]
     assert overlapping
-    assert [again.verify_run(run) for run in overlapping] == [None] * len(overlapping)
+    assert [again.verify_batch(batch) for batch in overlapping] == [None] * len(overlapping)
 
 
 def test_signature_whose_key_arrives_between_passes_is_verified_on_receipt(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    [forged] = own_runs(region)
+    [forged] = own_batches(region)
     forged.signature.value = bytes(64)
     observer = MemoryController("observer", "region-a", root.root_signer)
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    assert follower.classify(forged) is RunStatus.NEW
+    assert follower.classify(forged) is BatchStatus.NEW
     observer.receive_from(root)
-    found = follower.second_pass().verify_run(forged)
+    found = follower.second_pass().verify_batch(forged)
     assert found is not None
     assert not found.is_signature_valid
     result = observer.submit(lambda p: p.receive(root.name, forged, found))

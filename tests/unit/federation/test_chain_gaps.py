@@ -1,4 +1,4 @@
-"""Forged events that a collapsed run connects to a revocation's chain hash are replaced by the parent's version."""
+"""Forged events that a collapsed batch connects to a revocation's chain hash are replaced by the parent's version."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def forge(stolen: MemoryController, genuine_at: MemoryController, victim: Memory
     for size in (2, 3):
         write_node(stolen, ZONE, size)
     genuine_at.receive_from(stolen)
-    [last_run] = stolen.commits[-1].runs
+    [last_batch] = stolen.commits[-1].batches
     del stolen.commits[theft:]
     stolen.state = stolen.replayed()
     write_node(stolen, ZONE, size=9)
     victim.receive_from(stolen)
-    last_run.events[0] = PRUNED_EVENT
-    victim.receive(stolen.name, last_run)
+    last_batch.events[0] = PRUNED_EVENT
+    victim.receive(stolen.name, last_batch)
 
 
 def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> Side:
@@ -61,8 +61,8 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
     forge(stolen, root, victim)
     root.expel(stolen.name)
     for each in {parent, victim} - {root}:
-        for run in (run for commit in root.commits for run in commit.runs):
-            each.receive(root.name, run)
+        for batch in (batch for commit in root.commits for batch in commit.batches):
+            each.receive(root.name, batch)
     assert len(NODE_SPEC.require(victim.state, ZONE, "nodes/n1").display_name) == 9
     verification = new_verification(victim)
 

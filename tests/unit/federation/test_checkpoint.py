@@ -72,7 +72,7 @@ def _happens(chance: random.Random) -> bool:
     return chance.random() < 0.5
 
 
-def test_pending_and_rejected_runs_are_preserved() -> None:
+def test_pending_and_rejected_batches_are_preserved() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -81,19 +81,19 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
     store = MemoryStore()
     store.follow(stranger.state)
 
-    def receive(run: event_pb2.Run) -> ReceiveResult:
-        result = stranger.submit(lambda p: p.receive("a peer", run))
+    def receive(batch: event_pb2.EventBatch) -> ReceiveResult:
+        result = stranger.submit(lambda p: p.receive("a peer", batch))
         assert stranger.last_applied is not None
         store.record_commit(stranger.last_applied)
         return result
 
-    runs = [run for commit in zone.commits for run in commit.runs]
-    assert receive(runs[-1]) is ReceiveResult.ACCEPTED
-    for run in (run for commit in root.commits for run in commit.runs):
-        assert receive(run) is ReceiveResult.ACCEPTED
+    batches = [batch for commit in zone.commits for batch in commit.batches]
+    assert receive(batches[-1]) is ReceiveResult.ACCEPTED
+    for batch in (batch for commit in root.commits for batch in commit.batches):
+        assert receive(batch) is ReceiveResult.ACCEPTED
     region.write_policy("region-a", "v1")
-    forged = event_pb2.Run()
-    forged.CopyFrom(region.commits[-1].runs[-1])
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(region.commits[-1].batches[-1])
     forged.signature.value = bytes(64)
     assert receive(forged) is ReceiveResult.QUARANTINED
     store.store()

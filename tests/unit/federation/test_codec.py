@@ -160,23 +160,23 @@ def test_aspect_in_the_wrong_lane_is_rejected() -> None:
         EventDecoder().decode(STREAM._replace(lane=Lane.STATE), 1, policy_event().SerializeToString())
 
 
-def run_of(events: list[bytes]) -> event_pb2.Run:
-    return event_pb2.Run(stream=stream_to_message(STREAM), first_sequence=9, events=events)
+def batch_of(events: list[bytes]) -> event_pb2.EventBatch:
+    return event_pb2.EventBatch(stream=stream_to_message(STREAM), first_sequence=9, events=events)
 
 
-def each(run: event_pb2.Run) -> list[Write | None]:
+def each(batch: event_pb2.EventBatch) -> list[Write | None]:
     decode = EventDecoder().decode
-    return [decode(STREAM, number, raw) for number, raw in enumerate(run.events, 9)]
+    return [decode(STREAM, number, raw) for number, raw in enumerate(batch.events, 9)]
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 50])
-def test_run_decoding_matches_per_event_decoding(count: int) -> None:
+def test_batch_decoding_matches_per_event_decoding(count: int) -> None:
     unknown = event_pb2.Event(hlc=7, subject="x").SerializeToString() + UNKNOWN_BODY
     events = [policy_event(term=[1, n]).SerializeToString() for n in range(count)]
     events[count // 2] = unknown
-    run = run_of(events)
-    found = EventDecoder().decode_run(STREAM, run, events)
-    assert found == each(run)
+    batch = batch_of(events)
+    found = EventDecoder().decode_batch(STREAM, batch, events)
+    assert found == each(batch)
     assert [write.aspect for write in found if write] == [
         "unknown_control" if raw is unknown else "policy" for raw in events
     ]
@@ -201,19 +201,19 @@ ODD_FIELDS = [
 
 
 @given(st.lists(st.lists(st.sampled_from(ODD_FIELDS), max_size=2), min_size=4, max_size=8))
-def test_run_decoding_matches_per_event_decoding_for_any_field_encoding(fields: list[list[bytes]]) -> None:
+def test_batch_decoding_matches_per_event_decoding_for_any_field_encoding(fields: list[list[bytes]]) -> None:
     bare = event_pb2.Event(policy=policy_pb2.PolicySpec(version="v1")).SerializeToString()
     events = [bare + b"".join(some) for some in fields]
-    run = run_of(events)
-    assert EventDecoder().decode_run(STREAM, run, events) == each(run)
+    batch = batch_of(events)
+    assert EventDecoder().decode_batch(STREAM, batch, events) == each(batch)
 
 
 @pytest.mark.parametrize("broken", [b"\xff\xff\xff", b"\x12\x05ab", b"\x08"])
-def test_run_with_a_malformed_event_is_rejected(broken: bytes) -> None:
+def test_batch_with_a_malformed_event_is_rejected(broken: bytes) -> None:
     events = [policy_event().SerializeToString()] * 6
     events[3] = broken
     with pytest.raises(InvalidWrite, match=r"event 12 of .* is not a valid Event message"):
-        EventDecoder().decode_run(STREAM, run_of(events), events)
+        EventDecoder().decode_batch(STREAM, batch_of(events), events)
 
 
 def test_stream_names_round_trip() -> None:

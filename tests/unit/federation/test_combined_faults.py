@@ -42,12 +42,12 @@ def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(
     end, identity, signer = len(region.commits), region.identity, region.signer
     replace_region_key(tree)
     region.write_policy(ZONE, "v1")
-    [run] = region.commits[-1].runs
+    [batch] = region.commits[-1].batches
     region.set_back(end)
     region.identity, region.signer = identity, signer
 
-    assert region.submit(lambda p: p.receive(tree.zone.name, run)) is ReceiveResult.KEY_AWAITED
-    region.go_on_after(run.stream.incarnation)
+    assert region.submit(lambda p: p.receive(tree.zone.name, batch)) is ReceiveResult.KEY_AWAITED
+    region.go_on_after(batch.stream.incarnation)
     with pytest.raises(SigningKeyNotActive):
         region.write_policy(ZONE, "signed with the revoked key")
 
@@ -81,7 +81,7 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     root, region, zone = tree.root, tree.region, tree.zone
     stream, end = StreamId(ZONE, zone.identity.origin, Lane.CONTROL), len(zone.commits)
     zone.write_policy(ZONE, "upstream version")
-    [run] = zone.commits[-1].runs
+    [batch] = zone.commits[-1].batches
     root.receive_from(zone)
     zone.set_back(end)
     zone.write_policy(ZONE, "other version")
@@ -89,11 +89,11 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     detector = BundleForkDetector(scope_of(region, PeerRole.PARENT, root), region.identity.incarnation)
 
     read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
-    read_on(detector.add_run(run), region.read)
+    read_on(detector.add_batch(batch), region.read)
 
     search = detector.compare()
-    assert read_on(search, region.read) == run
-    assert read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
+    assert read_on(search, region.read) == batch
+    assert read_on(search, region.read, 0).local_truncations[stream].sequence == batch.first_sequence - 1
 
 
 def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
@@ -102,15 +102,15 @@ def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
     root.receive_from(region)
     record = plan_transfer(region.state, region.name, ZONE, region.name, force=True, reason="drill")
     region.submit(lambda p: p.write(*authority_key(ZONE), record, principal="x"))
-    transfer = region.commits[-1].runs
+    transfer = region.commits[-1].batches
     zone.receive_from(region)
     old = root.submit(lambda p: p.write(*key, body, principal="x"))
     new = zone.submit(lambda p: p.write(*key, body, principal="x"))
-    root.receive(region.name, zone.commits[-1].runs[0])
+    root.receive(region.name, zone.commits[-1].batches[0])
     assert (len(root.state.siblings(key)), root.state.winner(key)) == (2, old)
 
     offset = root.state.next_offset
-    applied = root.state.apply(offset, event_pb2.Commit(offset=offset, runs=transfer, clock=root.state.clock))
+    applied = root.state.apply(offset, event_pb2.Commit(offset=offset, batches=transfer, clock=root.state.clock))
 
     assert root.state.winner(key) == new
     assert key in applied.keys

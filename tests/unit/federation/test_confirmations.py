@@ -64,13 +64,13 @@ def test_confirmation_can_arrive_before_the_write(pair: tuple[MemoryController, 
     root.write_policy(ZONE, "in its place", unconfirmed=True)
     zone.receive_from(root)
     confirm(zone)
-    runs = [run for commit in zone.commits for run in commit.runs]
+    batches = [batch for commit in zone.commits for batch in commit.batches]
     other = MemoryController("other-control", "other", root.root_signer)
-    own = [run for run in runs if run.stream.controller == zone.name]
-    for run in itertools.chain((r for r in runs if r not in own and r.stream.domain != ZONE), own):
-        other.receive(root.name, run)
-    for run in (r for r in runs if r not in own and r.stream.domain == ZONE):
-        other.receive(root.name, run)
+    own = [batch for batch in batches if batch.stream.controller == zone.name]
+    for batch in itertools.chain((r for r in batches if r not in own and r.stream.domain != ZONE), own):
+        other.receive(root.name, batch)
+    for batch in (r for r in batches if r not in own and r.stream.domain == ZONE):
+        other.receive(root.name, batch)
     assert not is_marked(other)
     assert not other.state.confirmations.unconfirmed
 

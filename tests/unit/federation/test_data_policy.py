@@ -106,6 +106,6 @@ def test_bundle_omits_the_same_data_as_a_link(root: MemoryController, region: Me
     lanes = set()
     while (reading := selection.next_read()) is not None:
         selection.add_commits(reading, region.commits[reading.first_offset :])
-        lanes |= {run.stream.lane for run in selection.runs()}
+        lanes |= {batch.stream.lane for batch in selection.batches()}
     assert int(Lane.STATE) in lanes
     assert int(Lane.TELEMETRY) not in lanes

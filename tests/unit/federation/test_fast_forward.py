@@ -11,7 +11,7 @@ import pytest
 from controller.fleet import log_rollback, recovery
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import EXISTENCE, KEY_GRANT, STREAM_REVOKED
-from federation.events.chain import build_signed_runs, chain_start
+from federation.events.chain import build_signed_batches, chain_start
 from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
@@ -25,7 +25,7 @@ from souverix.internal.v1.records_pb2 import Existence, LogRolledBack, StreamRev
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, taken, version
+from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, batches_of, records, stream_of, taken, version
 
 HOUR_MS = 3_600_000
 
@@ -98,7 +98,7 @@ def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(t
     region.write_policy(ZONE, "first")
     zone.receive_from(region)
     zone.write_policy(ZONE, "second")
-    root.receive(region.name, zone.commits[-1].runs[0])
+    root.receive(region.name, zone.commits[-1].batches[0])
     assert version(root.state) == ""
 
     if outcome == "is lost":
@@ -131,7 +131,7 @@ def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree:
     tree.zone.write_policy(ZONE, "honest")
 
     tree.root.expel(tree.region.name)
-    tree.root.receive(tree.region.name, tree.zone.commits[-1].runs[0])
+    tree.root.receive(tree.region.name, tree.zone.commits[-1].batches[0])
 
     assert version(tree.root.state) == "honest"
 
@@ -144,7 +144,7 @@ def test_a_claim_on_the_replacement_does_not_block_the_zone_that_inherits_it(tre
     zone.receive_from(region)
     zone.write_policy(ZONE, "honest")
 
-    root.receive(region.name, zone.commits[-1].runs[0])
+    root.receive(region.name, zone.commits[-1].batches[0])
 
     assert version(root.state) == "honest"
 
@@ -238,14 +238,14 @@ def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> No
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_an_incomplete_context_gives_the_same_values_in_any_order(tree: Tree, order: tuple[int, ...]) -> None:
     context: tuple[Dot, ...] = ()
-    runs = []
+    batches = []
     for number in range(3):
         tree.zone.go_on_after(tree.zone.identity.incarnation)
         context = (tree.zone.write_policy(ZONE, str(number), context=context).dot,)
-        runs.append(tree.zone.commits[-1].runs[0])
+        batches.append(tree.zone.commits[-1].batches[0])
 
     for number in order:
-        tree.region.receive(tree.zone.name, runs[number])
+        tree.region.receive(tree.zone.name, batches[number])
 
     assert [each.body().version for each in tree.region.state.siblings(POLICY)] == ["2"]
 
@@ -266,13 +266,13 @@ def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
 @pytest.mark.parametrize(
     ("incarnation", "is_key_known"), [("7", True), (LAST_INCARNATION, True), (LAST_INCARNATION, False)]
 )
-def test_a_run_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnation: str, is_key_known: bool) -> None:
+def test_a_batch_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnation: str, is_key_known: bool) -> None:
     zone, write = tree.zone, tree.zone.write_policy(ZONE, "forged")
     stream = stream_of(zone)._replace(origin=Origin(zone.name, incarnation))
     signer = zone.signer if is_key_known else Ed25519Signer.generate()
-    [(run, _)] = build_signed_runs(signer, stream, chain_start(stream), [write], b"")
+    [(batch, _)] = build_signed_batches(signer, stream, chain_start(stream), [write], b"")
 
-    assert taken(tree.region, run, zone.name) is ReceiveResult.QUARANTINED
+    assert taken(tree.region, batch, zone.name) is ReceiveResult.QUARANTINED
     assert not is_revoked(tree.region, zone, replace(tree.region, zone))
 
 
@@ -338,7 +338,7 @@ def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> No
     parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
     granter = parent if case == "after the cut" else tree.root
     backup = len(parent.commits)
-    stolen, lost_runs = replace(granter, child), runs_of(granter)
+    stolen, lost_batches = replace(granter, child), batches_of(granter)
     parent.now_ms += HOUR_MS
     restore(parent, backup)
     new = replace(parent, child, is_recovering=True)
@@ -346,8 +346,8 @@ def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> No
         parent.submit(confirm_membership)
         reconcile(parent)
 
-    for run in lost_runs:
-        parent.receive("a peer", run)
+    for batch in lost_batches:
+        parent.receive("a peer", batch)
 
     assert [is_revoked(parent, child, key) for key in (stolen, new)] == [True, False]
     assert parent.state.validity.restrictions.count_revoked_generations(child.name) == 2
@@ -358,7 +358,7 @@ def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> No
 def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: int, is_stolen_again: bool) -> None:
     region, zone, backup = tree.region, tree.zone, len(tree.region.commits)
     stolen = [replace(region, zone) for _ in range(lost_rebuilds)]
-    lost_runs = runs_of(region)
+    lost_batches = batches_of(region)
     region.now_ms -= HOUR_MS
     restore(region, backup)
     zone.signer = replace(region, zone, is_recovering=True)
@@ -367,8 +367,8 @@ def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: i
     if is_stolen_again:
         region.expel(zone.name)
 
-    for run in lost_runs:
-        region.receive(tree.root.name, run)
+    for batch in lost_batches:
+        region.receive(tree.root.name, batch)
     reconcile(region)
 
     assert is_revoked(region, zone, zone.signer) == is_stolen_again
@@ -385,7 +385,7 @@ def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: i
 def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Tree, case: str) -> None:
     parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
     backup, key = len(parent.commits), POLICY._replace(domain=child.identity.domain)
-    stolen, lost_runs = replace(parent, child), runs_of(parent)
+    stolen, lost_batches = replace(parent, child), batches_of(parent)
     parent.now_ms -= HOUR_MS
     restore(parent, backup)
     child.signer = replace(parent, child, is_recovering=case != "not deferred")
@@ -396,8 +396,8 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Tree, case:
     child.write_policy(key.domain, "rebuilt")
     parent.receive_from(child)
 
-    for run in lost_runs:
-        parent.receive("a peer", run)
+    for batch in lost_batches:
+        parent.receive("a peer", batch)
     reconcile(parent)
 
     assert [is_revoked(parent, child, each) for each in (stolen, child.signer)] == [True, False]

@@ -41,7 +41,7 @@ def test_writes_that_cite_each_other_conflict_in_any_order() -> None:
 
     tree.region.receive_from(tree.zone)
     for commit in reversed(tree.zone.commits[-2:]):
-        tree.root.receive(tree.region.name, commit.runs[0])
+        tree.root.receive(tree.region.name, commit.batches[0])
 
     assert records(tree.root.state) == records(tree.region.state)
     assert len(tree.root.state.siblings(KEY)) == 2

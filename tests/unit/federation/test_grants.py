@@ -50,14 +50,14 @@ def test_a_grant_takes_effect_only_when_admitted(root: MemoryController, zone: M
 @pytest.mark.parametrize(
     ("damage", "error"),
     [
-        (lambda grant: grant.ClearField("runs"), "does not declare"),
-        (lambda grant: grant.runs[0].ClearField("events"), "malformed"),
-        (lambda grant: grant.runs[0].events.reverse(), "not signed"),
-        (lambda grant: grant.runs[0].signature.ClearField("signature"), "not signed"),
-        (lambda grant: setattr(grant.runs[0].stream, "domain", "other"), "not signed"),
-        (lambda grant: grant.runs.append(grant.runs[0]), "not signed"),
-        (lambda grant: grant.runs.extend([grant.runs[0]] * grants.MAX_GRANT_RUNS), "exceeds"),
-        (lambda grant: grant.runs[0].events.append(bytes(grants.MAX_GRANT_BYTES)), "exceeds"),
+        (lambda grant: grant.ClearField("batches"), "does not declare"),
+        (lambda grant: grant.batches[0].ClearField("events"), "malformed"),
+        (lambda grant: grant.batches[0].events.reverse(), "not signed"),
+        (lambda grant: grant.batches[0].signature.ClearField("signature"), "not signed"),
+        (lambda grant: setattr(grant.batches[0].stream, "domain", "other"), "not signed"),
+        (lambda grant: grant.batches.append(grant.batches[0]), "not signed"),
+        (lambda grant: grant.batches.extend([grant.batches[0]] * grants.MAX_GRANT_BATCHES), "exceeds"),
+        (lambda grant: grant.batches[0].events.append(bytes(grants.MAX_GRANT_BYTES)), "exceeds"),
     ],
 )
 def test_corrupt_grant_is_rejected(
@@ -71,8 +71,8 @@ def test_corrupt_grant_is_rejected(
 
 def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController, zone: MemoryController) -> None:
     grant = grant_of(zone, root)
-    grant.runs[0].signature.ClearField("signature")
-    with mock.patch.object(EventDecoder, "decode_run") as decode, pytest.raises(GrantRejected):
+    grant.batches[0].signature.ClearField("signature")
+    with mock.patch.object(EventDecoder, "decode_batch") as decode, pytest.raises(GrantRejected):
         verify_grant(root.state, ROOT, grant)
     decode.assert_not_called()
 
@@ -88,9 +88,9 @@ def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) 
     stolen = root.signer
     root.change_key()
     grant = grant_of(controller_below(root, "zone-control", "zone"), root)
-    [run] = grant.runs
-    stream = stream_from_message(run.stream)
-    run.signature.CopyFrom(sign_chain(stolen, stream, run.signature.sequence, run.signature.chain_hash))
+    [batch] = grant.batches
+    stream = stream_from_message(batch.stream)
+    batch.signature.CopyFrom(sign_chain(stolen, stream, batch.signature.sequence, batch.signature.chain_hash))
     with pytest.raises(GrantRejected, match=r"not signed.*join with a new token"):
         verify_grant(root.state, ROOT, grant)
 

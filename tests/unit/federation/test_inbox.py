@@ -19,8 +19,8 @@ def inbox_of(role: PeerRole = PeerRole.PARENT) -> Inbox:
     return Inbox(LinkScope(root_controller().state, ROOT, "global-control", role, "", "edge-a1"))
 
 
-def run(stream: StreamId) -> event_pb2.Run:
-    return event_pb2.Run(
+def run(stream: StreamId) -> event_pb2.EventBatch:
+    return event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=4,
         events=[b"one", b"two"],
@@ -28,10 +28,10 @@ def run(stream: StreamId) -> event_pb2.Run:
     )
 
 
-def test_runs_are_returned_with_their_streams() -> None:
+def test_batches_are_returned_with_their_streams() -> None:
     inbox = inbox_of()
-    runs = sync_pb2.Runs(runs=[run(OTHER)])
-    [(stream, taken)] = inbox.parse_runs(runs)
+    batches = sync_pb2.EventBatches(batches=[run(OTHER)])
+    [(stream, taken)] = inbox.parse_batches(batches)
     assert stream == OTHER
     assert taken.stream == stream_to_message(OTHER)
     assert (taken.first_sequence, list(taken.events), taken.signature.sequence) == (4, [b"one", b"two"], 5)
@@ -39,10 +39,10 @@ def test_runs_are_returned_with_their_streams() -> None:
 
 def test_stream_with_an_invalid_name_is_rejected() -> None:
     with pytest.raises(InvalidWrite):
-        inbox_of().parse_runs(sync_pb2.Runs(runs=[event_pb2.Run()]))
+        inbox_of().parse_batches(sync_pb2.EventBatches(batches=[event_pb2.EventBatch()]))
 
 
 def test_child_cannot_send_a_stream_of_an_ancestor_domain() -> None:
-    runs = sync_pb2.Runs(runs=[run(STREAM._replace(domain=ROOT))])
+    batches = sync_pb2.EventBatches(batches=[run(STREAM._replace(domain=ROOT))])
     with pytest.raises(PeerError, match=ROOT):
-        inbox_of(PeerRole.CHILD).parse_runs(runs)
+        inbox_of(PeerRole.CHILD).parse_batches(batches)

@@ -44,36 +44,36 @@ def version(controller: MemoryController, key: Key = POLICY) -> str:
     return winner.body().version if winner is not None else ""
 
 
-def own_runs(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[event_pb2.Run]:
+def own_batches(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[event_pb2.EventBatch]:
     return [
-        run
+        batch
         for commit in controller.commits
-        for run in commit.runs
-        if run.stream.controller == controller.name and run.stream.lane == int(lane)
+        for batch in commit.batches
+        if batch.stream.controller == controller.name and batch.stream.lane == int(lane)
     ]
 
 
 def forged(
     controller: MemoryController, signer: Ed25519Signer, version: str, first: int | None = None
-) -> event_pb2.Run:
-    """A run that follows a controller's control stream of its domain, signed by a key of the forger's choice."""
+) -> event_pb2.EventBatch:
+    """A batch that follows a controller's control stream of its domain, signed by a key of the forger's choice."""
     stream = StreamId(controller.identity.domain, controller.identity.origin, Lane.CONTROL)
     at = controller.state.received(stream) if first is None else first - 1
     follows = controller.state.chain_hash(stream) if first is None else chain_start(stream)
     event = event_pb2.Event(
         hlc=1 << 60, subject="policies/p1", principal="user:forger", policy=policy_pb2.PolicySpec(version=version)
     ).SerializeToString()
-    return event_pb2.Run(
-        stream=own_runs(controller)[0].stream,
+    return event_pb2.EventBatch(
+        stream=own_batches(controller)[0].stream,
         first_sequence=at + 1,
         events=[event],
         signature=sign_chain(signer, stream, at + 1, extend_chain(follows, [event])),
     )
 
 
-def result(at: MemoryController, run: event_pb2.Run) -> ReceiveResult:
+def result(at: MemoryController, batch: event_pb2.EventBatch) -> ReceiveResult:
     def receive(proposal: Proposal) -> ReceiveResult:
-        return proposal.receive("a peer", run)
+        return proposal.receive("a peer", batch)
 
     return at.submit(receive)
 
@@ -87,7 +87,7 @@ def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, reg
     root.receive_from(region)
 
     assert version(root) == "v2"
-    assert {run.signature.key_id for run in own_runs(region)} == {old, region.signer.key_id}
+    assert {batch.signature.key_id for batch in own_batches(region)} == {old, region.signer.key_id}
     assert not any(held.waiting for held in root.state.streams.values())
     assert contents(root.replayed()) == contents(root.state)
 
@@ -115,10 +115,10 @@ def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, r
     region.change_key(root)
     body = node_pb2.ActualState(components=running_app("v1"))
     region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
-    [state_run] = own_runs(region, Lane.STATE)
-    stream = stream_from_message(state_run.stream)
+    [state_batch] = own_batches(region, Lane.STATE)
+    stream = stream_from_message(state_batch.stream)
 
-    zone.receive(region.name, state_run)
+    zone.receive(region.name, state_batch)
     held = zone.state.streams[stream]
     assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
 
@@ -136,7 +136,7 @@ def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: Me
 
     assert version(root) == "v1"
     [refused] = root.state.evidence.values()
-    assert [run.reason for run in refused.values()] == [KEY_SUPERSEDED]
+    assert [batch.reason for batch in refused.values()] == [KEY_SUPERSEDED]
     region.write_policy("region-a", "v2")
     root.receive_from(region)
     assert version(root) == "v2"
@@ -152,7 +152,7 @@ def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
     event = event_pb2.Event(
         hlc=1, subject="nodes/n1", desired_state=node_pb2.DesiredState(components=app("evil"))
     ).SerializeToString()
-    forgery = event_pb2.Run(
+    forgery = event_pb2.EventBatch(
         stream=stream_pb2.StreamId(
             domain="region-a", controller=region.name, incarnation="1", lane=stream_pb2.LANE_STATE
         ),
@@ -199,7 +199,7 @@ def test_a_revocation_covers_an_unused_grant(root: MemoryController, region: Mem
         region.start_incarnation(incarnation)
         with patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
             region.write_policy("region-a", "stolen")
-        assert result(root, own_runs(region)[-1]) is ReceiveResult.QUARANTINED
+        assert result(root, own_batches(region)[-1]) is ReceiveResult.QUARANTINED
 
 
 def test_a_change_also_retires_an_unused_grant(root: MemoryController, region: MemoryController) -> None:
@@ -213,11 +213,11 @@ def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    run = forged(region, region.signer, "forged")
+    batch = forged(region, region.signer, "forged")
     region.go_on_after("1")
     region.change_key(root)
     root.receive_from(region)
-    assert result(root, run) is ReceiveResult.QUARANTINED
+    assert result(root, batch) is ReceiveResult.QUARANTINED
     assert version(root) == "v1"
 
 
@@ -260,14 +260,14 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
 def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     root: MemoryController, region: MemoryController
 ) -> None:
-    run = forged(root, root.signer, "forged")
+    batch = forged(root, root.signer, "forged")
     root.change_key()
-    stream, common = stream_from_message(run.stream), run.first_sequence - 1
-    claimed = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
+    stream, common = stream_from_message(batch.stream), batch.first_sequence - 1
+    claimed = PeerPosition(stream, batch.signature.sequence, batch.signature.chain_hash)
 
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
-    read_on(search, root.read, sync_pb2.ForkFound(signatures=[run.signature]))
+    read_on(search, root.read, sync_pb2.ForkFound(signatures=[batch.signature]))
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
@@ -280,7 +280,7 @@ def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     zone = controller_below(region, "zone-control", "zone")
     backup = len(region.commits)
     region.write_policy("region-a", "lost")
-    lost = own_runs(region)[-1]
+    lost = own_batches(region)[-1]
     root.receive_from(region)
     region.set_back(backup)
     region.go_on_after("1")
@@ -305,7 +305,7 @@ def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
     root.receive_from(region)
     assert version(root) == ""
 
-    last = own_runs(region)[-1]
+    last = own_batches(region)[-1]
     decision = records_pb2.UnappliedBatchDecision(
         controller=region.name,
         domain="region-a",
@@ -316,7 +316,7 @@ def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
         chain_hash=last.signature.chain_hash,
         decision="BATCH_DECISION_ACCEPT",
     )
-    root.submit(lambda p: p.write("region-a", "runs/1", aspects.RUN_DECISION, decision, principal="x"))
+    root.submit(lambda p: p.write("region-a", "batches/1", aspects.BATCH_DECISION, decision, principal="x"))
 
     assert version(root) == "v1"
 
@@ -327,12 +327,12 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
     backup, old_key = len(region.commits), region.signer
     region.change_key(root)
     root.receive_from(region)
-    [first_retirement] = own_runs(region)
+    [first_retirement] = own_batches(region)
     region.set_back(backup)
     region.signer = old_key
     region.go_on_after("1")
     region.write_policy("region-a", "restored")
-    restored = own_runs(region)[-1]
+    restored = own_batches(region)[-1]
     region.change_key(root)
     assert not needs_new_incarnation(region.state, region.identity)
     assert result(root, restored) is ReceiveResult.QUARANTINED
@@ -341,9 +341,9 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
     assert needs_new_incarnation(region.state, region.identity)
     region.go_on_after(region.identity.incarnation)
     region.retire_keys()
-    for run in own_runs(region):
-        if run.stream.incarnation == region.identity.incarnation:
-            root.receive(region.name, run)
+    for batch in own_batches(region):
+        if batch.stream.incarnation == region.identity.incarnation:
+            root.receive(region.name, batch)
 
     assert result(root, restored) is ReceiveResult.ACCEPTED
 
@@ -353,16 +353,16 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     root: MemoryController, region: MemoryController, domain: str
 ) -> None:
     region.write_policy("region-a", "v1")
-    run = forged(region, region.signer, "forged", first=1)
-    run.stream.domain, run.stream.incarnation = domain, "1-1"
-    stream = stream_from_message(run.stream)
-    run.signature.CopyFrom(sign_chain(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))
+    batch = forged(region, region.signer, "forged", first=1)
+    batch.stream.domain, batch.stream.incarnation = domain, "1-1"
+    stream = stream_from_message(batch.stream)
+    batch.signature.CopyFrom(sign_chain(region.signer, stream, 1, extend_chain(chain_start(stream), batch.events)))
     region.start_incarnation("1-2")
     region.change_key(root)
     region.now_ms += RETURN_PERIOD_MS
     region.go_on_after("1-2")
 
-    assert result(region, run) is ReceiveResult.QUARANTINED
+    assert result(region, batch) is ReceiveResult.QUARANTINED
 
 
 def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
@@ -371,7 +371,7 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     backup = len(region.commits)
     region.write_policy("region-a", "lost")
     region.change_key(root)
-    lost = own_runs(region)
+    lost = own_batches(region)
     region.set_back(backup)
     region.go_on_after("1")
     region.receive_from(root)
@@ -379,10 +379,10 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     root.receive_from(region)
     assert result(root, lost[0]) is ReceiveResult.QUARANTINED
 
-    for run in lost:
-        region.receive("zone-control", run)
+    for batch in lost:
+        region.receive("zone-control", batch)
     region.retire_keys()
-    root.receive(region.name, own_runs(region)[-1])
+    root.receive(region.name, own_batches(region)[-1])
 
     assert result(root, lost[0]) is ReceiveResult.ACCEPTED
 
@@ -393,7 +393,7 @@ def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
     region.change_key(root)
     region.write_policy("region-a", "v1")
     root.receive_from(region)
-    last = own_runs(region)[-1]
+    last = own_batches(region)[-1]
 
     root.expel(region.name, {stream_from_message(last.stream): (last.signature.sequence, bytes(32))})
 

@@ -7,16 +7,16 @@ import pytest
 from federation.errors import PeerError
 from federation.events.aspects import LOCAL_REPORT
 from federation.events.codec import stream_from_message
-from federation.sync.fork_search import answer_find_fork, answer_show_run, resolves_forks
+from federation.sync.fork_search import answer_find_fork, answer_show_batch, resolves_forks
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.node_pb2 import ActualState
 from tests.federation_fixture import MemoryController, read_on
 from tests.unit.federation.revoked_tree import ZONE, Tree
 
 
-def hold_report(zone: MemoryController) -> event_pb2.Run:
+def hold_report(zone: MemoryController) -> event_pb2.EventBatch:
     zone.submit(lambda p: p.write(ZONE, "nodes/n1", LOCAL_REPORT, ActualState(), principal="node:n1"))
-    return zone.commits[-1].runs[0]
+    return zone.commits[-1].batches[0]
 
 
 def test_a_peer_cannot_request_events_or_signatures() -> None:
@@ -24,7 +24,7 @@ def test_a_peer_cannot_request_events_or_signatures() -> None:
     stream = hold_report(zone).stream
 
     with pytest.raises(PeerError, match="local lane"):
-        read_on(answer_show_run(zone.state, sync_pb2.ShowRun(after={"stream": stream})), zone.read)
+        read_on(answer_show_batch(zone.state, sync_pb2.ShowBatch(after={"stream": stream})), zone.read)
     with pytest.raises(PeerError, match="local lane"):
         read_on(answer_find_fork(zone.state, sync_pb2.FindFork(streams=[{"stream": stream}])), zone.read)
 

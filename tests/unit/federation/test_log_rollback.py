@@ -406,7 +406,7 @@ def test_a_second_truncation_keeps_the_events_that_await_reappending(
     connected(region, root)
     stream = stream_of(region)
     region.write_policy("region-a", "v1", subject="policies/other")
-    first_signature = region.commits[-1].runs[0].signature
+    first_signature = region.commits[-1].batches[0].signature
     region.write_policy("region-a", "v2")
 
     region.submit(lambda p: truncate(p, {stream: first_signature}, root.name))

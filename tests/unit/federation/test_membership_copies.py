@@ -31,12 +31,12 @@ def reconcile(at: MemoryController) -> MembershipCopies:
 
 def restore(at: MemoryController, offset: int) -> None:
     """Restores a controller, and refills it with what any child has: the streams of its own domain."""
-    runs = [run for commit in at.commits[offset:] for run in commit.runs]
+    batches = [batch for commit in at.commits[offset:] for batch in commit.batches]
     at.set_back(offset)
     at.go_on_after(at.identity.incarnation)
-    for run in runs:
-        if run.stream.domain == at.identity.domain:
-            at.receive("sibling-control", run)
+    for batch in batches:
+        if batch.stream.domain == at.identity.domain:
+            at.receive("sibling-control", batch)
 
 
 def retire(at: MemoryController, domain: str, seen: CausalContext | None = None) -> None:
@@ -237,12 +237,12 @@ def test_a_decision_in_a_thiefs_fork_is_not_reinstated(root: MemoryController) -
     reconcile(metro)
     region.set_back(theft)
     genuine = revoke(region, "genuine")
-    [run] = region.commits[-1].runs
+    [batch] = region.commits[-1].batches
     root.receive_from(region)
     root.expel(region.name)
-    metro.receive(region.name, root.commits[-1].runs[0])
-    offset = metro.submit(lambda p: adopt(p, run, region.name))
-    streams = {stream_from_message(run.stream): event_pb2.BatchSignature()}
+    metro.receive(region.name, root.commits[-1].batches[0])
+    offset = metro.submit(lambda p: adopt(p, batch, region.name))
+    streams = {stream_from_message(batch.stream): event_pb2.BatchSignature()}
     metro.submit(lambda p: truncate(p, streams, region.name, offset))
 
     reconcile(metro)

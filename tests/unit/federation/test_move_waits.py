@@ -25,10 +25,10 @@ def site() -> Site:
 
 def receive_control_lane(to: MemoryController, sender: MemoryController, without: str = "") -> None:
     """Receives what a link sends first; nothing of the domain `without`."""
-    for run in (run for commit in sender.commits for run in commit.runs):
-        stream = run.stream
+    for batch in (batch for commit in sender.commits for batch in commit.batches):
+        stream = batch.stream
         if Lane(stream.lane) is Lane.CONTROL and without != stream.domain and to.name != stream.controller:
-            to.receive(sender.name, run)
+            to.receive(sender.name, batch)
 
 
 def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(site: Site) -> None:
@@ -73,12 +73,12 @@ def test_restored_coordinator_copies_only_a_former_parents_original_writes(site:
         region.write_policy("zone", "original", unconfirmed=True)
     root.receive_from(region)
     root.submit(lambda p: moves.close_writers(p, site.move, [region.name]))
-    closing_runs = root.commits[-1].runs
+    closing_batches = root.commits[-1].batches
     root.set_back(root_backup)
     root.go_on_after(root.identity.incarnation)
     root.write_policy(ROOT, "written after the restore")
-    for run in closing_runs:
-        root.receive("new-control", run)
+    for batch in closing_batches:
+        root.receive("new-control", batch)
     assert not site.move.open_writers
     if rewritten_count:
         region.set_back(region_backup)

@@ -15,7 +15,7 @@ from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLAC
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.name_collisions import find_domains_with_collision, is_blocked_by_collision, is_declined
-from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
+from federation.sync.bundles import BatchStatus, BundleChecker, stream_positions
 from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -55,9 +55,9 @@ def sync(child: MemoryController, parent: MemoryController) -> None:
         assert side.session.debt(side.now_ms).events == 0
 
 
-def own_runs(controller: MemoryController) -> list[event_pb2.Run]:
-    runs = (run for commit in controller.commits for run in commit.runs)
-    return [run for run in runs if run.stream.controller == controller.name]
+def own_batches(controller: MemoryController) -> list[event_pb2.EventBatch]:
+    batches = (batch for commit in controller.commits for batch in commit.batches)
+    return [batch for batch in batches if batch.stream.controller == controller.name]
 
 
 def declare_staging(controller: MemoryController, parent: str = "") -> None:
@@ -133,8 +133,8 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
 def test_two_claims_are_not_decided_in_one_commit(root: MemoryController, a: MemoryController) -> None:
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
-    [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (ReceiveResult.ACCEPTED, True)
+    [batch] = own_batches(a)
+    assert root.submit(lambda p: (receive_on_link(p, scope, batch), p.is_full)) == (ReceiveResult.ACCEPTED, True)
 
 
 def test_collision_is_recorded_although_its_first_proposal_was_discarded(
@@ -143,7 +143,7 @@ def test_collision_is_recorded_although_its_first_proposal_was_discarded(
     root.declare("staging", "b")
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
-    receive = partial(receive_on_link, scope=scope, run=own_runs(a)[0])
+    receive = partial(receive_on_link, scope=scope, batch=own_batches(a)[0])
     receive(Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms))
 
     root.submit(receive)
@@ -197,10 +197,10 @@ def test_bundle_is_imported_without_its_losing_claim(
     declare_staging(b)
     b.write_policy("b", "after")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, b.name, "b")
-    follower, runs = BundleChecker(scope), own_runs(b)
-    assert {follower.classify(run) for run in runs} == {RunStatus.DECLINED, RunStatus.NEW}
+    follower, batches = BundleChecker(scope), own_batches(b)
+    assert {follower.classify(batch) for batch in batches} == {BatchStatus.DECLINED, BatchStatus.NEW}
     assert follower.has_new_collision
-    root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
+    root.submit(lambda p: [receive_on_link(p, scope, batch) for batch in batches])
     assert versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
     assert all(each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted))
@@ -297,8 +297,8 @@ def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     for zone in (first, second):
         place(zone)
         sync(zone, b)
-    for run in (*own_runs(second), *own_runs(first)):
-        root.receive(b.name, run)
+    for batch in (*own_batches(second), *own_batches(first)):
+        root.receive(b.name, batch)
     assert find_node_placement(root.state, NODE) == NodePlacement("z2", 1)
     assert not find_pending_collisions(root.state, NODE)
     b.submit(lambda p: record_collisions(p, NODE))
@@ -311,9 +311,9 @@ def test_reordered_moves_are_not_a_collision(root: MemoryController, a: MemoryCo
     sync(b, root)
     b.declare("inner", "b")
     move(b, "b", "inner")
-    for run in own_runs(b):
-        if run.stream.domain == "inner":
-            root.receive(b.name, run)
+    for batch in own_batches(b):
+        if batch.stream.domain == "inner":
+            root.receive(b.name, batch)
     move(root, "inner", "a")
     assert not find_pending_collisions(root.state, NODE)
     sync(b, root)

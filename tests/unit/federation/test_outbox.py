@@ -10,8 +10,8 @@ from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.outbox import (
     CONTROL_SEEK_COMMITS,
     LEAD_BYTES,
+    MAX_BATCHES_PER_FRAME,
     MAX_JOINED_BYTES,
-    MAX_RUNS_PER_FRAME,
     PART_BYTES,
     Outbox,
     ReadLog,
@@ -58,11 +58,11 @@ def outbox_of(controller: MemoryController, batch_events: int = 0, max_deferred_
     return outbox
 
 
-def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.Runs, int]]:
+def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.EventBatches, int]]:
     """What goes out now, with so much under way already."""
     found = []
     while (taken := outbox.next_frame(in_flight_bytes)) is not None:
-        found.append((taken[0].runs, taken[1]))
+        found.append((taken[0].batches, taken[1]))
     return found
 
 
@@ -75,19 +75,21 @@ def commits_from(controller: MemoryController, reading: ReadLog, count: int = 10
     return controller.commits[reading.first_offset : reading.first_offset + count]
 
 
-def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
-    return [(stream_from_message(run.stream), run.first_sequence, run.signature.sequence) for run in runs.runs]
+def spans(batches: sync_pb2.EventBatches) -> list[tuple[StreamId, int, int]]:
+    return [
+        (stream_from_message(batch.stream), batch.first_sequence, batch.signature.sequence) for batch in batches.batches
+    ]
 
 
 def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
-    """Stream, first and last number of the runs that are ready, which are taken out."""
+    """Stream, first and last number of the batches that are ready, which are taken out."""
     found = []
-    for runs, size in frames(outbox):
-        assert size == sum(len(e) for run in runs.runs for e in run.events)
-        for run in runs.runs:
-            assert run.signature.sequence == run.first_sequence + len(run.events) - 1
-            stream = stream_from_message(run.stream)
-            found.append((stream, run.first_sequence, run.signature.sequence))
+    for batches, size in frames(outbox):
+        assert size == sum(len(e) for batch in batches.batches for e in batch.events)
+        for batch in batches.batches:
+            assert batch.signature.sequence == batch.first_sequence + len(batch.events) - 1
+            stream = stream_from_message(batch.stream)
+            found.append((stream, batch.first_sequence, batch.signature.sequence))
     return found
 
 
@@ -99,7 +101,7 @@ def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId
     return found
 
 
-def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_signature(region: MemoryController) -> None:
+def test_commits_of_a_stream_are_joined_into_one_batch_with_the_last_signature(region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
     outbox = outbox_of(region)
@@ -107,10 +109,10 @@ def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_signature(reg
     assert reading is not None
     outbox.add_commits(reading, commits_from(region, reading))
     assert outbox.is_drained is False
-    [(runs, _)] = frames(outbox)
-    [run] = runs.runs
-    assert run.signature == region.commits[-1].runs[0].signature
-    assert (run.first_sequence, run.signature.sequence, len(run.events)) == (1, 20, 20)
+    [(batches, _)] = frames(outbox)
+    [batch] = batches.batches
+    assert batch.signature == region.commits[-1].batches[0].signature
+    assert (batch.first_sequence, batch.signature.sequence, len(batch.events)) == (1, 20, 20)
     assert outbox.is_drained
 
 
@@ -120,18 +122,18 @@ def test_event_bytes_are_sent_unchanged(region: MemoryController) -> None:
     reading = outbox.next_read()
     assert reading is not None
     outbox.add_commits(reading, commits_from(region, reading))
-    [(runs, _)] = frames(outbox)
-    assert list(runs.runs[0].events) == list(region.commits[-1].runs[0].events)
+    [(batches, _)] = frames(outbox)
+    assert list(batches.batches[0].events) == list(region.commits[-1].batches[0].events)
 
 
-def test_joined_runs_respect_the_strategys_event_limit(region: MemoryController) -> None:
+def test_joined_batches_respect_the_strategys_event_limit(region: MemoryController) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
     lengths = [last - first + 1 for _, first, last in drained(region, outbox_of(region, 2))]
     assert lengths == [2, 2, 1]
 
 
-def test_joined_runs_and_frames_are_split_by_size(region: MemoryController) -> None:
+def test_joined_batches_and_frames_are_split_by_size(region: MemoryController) -> None:
     for _ in range(5):
         write_node(region, size=MAX_JOINED_BYTES // 3)
     outbox = outbox_of(region)
@@ -143,9 +145,9 @@ def test_joined_runs_and_frames_are_split_by_size(region: MemoryController) -> N
     assert max(sizes) <= MAX_JOINED_BYTES
 
 
-def test_runs_per_frame_are_limited(region: MemoryController) -> None:
+def test_batches_per_frame_are_limited(region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
-        for number in range(MAX_RUNS_PER_FRAME + 1):
+        for number in range(MAX_BATCHES_PER_FRAME + 1):
             proposal.write(f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a")
 
     region.submit(decide)
@@ -153,7 +155,7 @@ def test_runs_per_frame_are_limited(region: MemoryController) -> None:
     reading = outbox.next_read()
     assert reading is not None
     outbox.add_commits(reading, commits_from(region, reading))
-    assert [len(runs.runs) for runs, _ in frames(outbox)] == [MAX_RUNS_PER_FRAME, 1]
+    assert [len(batches.batches) for batches, _ in frames(outbox)] == [MAX_BATCHES_PER_FRAME, 1]
 
 
 def overtaken(region: MemoryController) -> None:
@@ -174,14 +176,14 @@ def test_control_events_overtake_earlier_events(region: MemoryController, max_de
         if reading is not None:
             outbox.add_commits(reading, commits_from(region, reading, count=3))
         while (frame := outbox.next_frame(LEAD_BYTES)) is not None:
-            order += spans(frame[0].runs)
+            order += spans(frame[0].batches)
     assert order[0] == (control_of(region), 1, 1)
     assert [span for stream, *span in order if stream.lane is Lane.CONTROL] == [[1, 1]]
     numbers = [n for s, first, last in order if s.lane is Lane.STATE for n in range(first, last + 1)]
     assert numbers == list(range(1, 16))
 
 
-def test_log_is_read_once_if_deferred_runs_fit_in_memory(region: MemoryController) -> None:
+def test_log_is_read_once_if_deferred_batches_fit_in_memory(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
     offsets = []
@@ -203,7 +205,7 @@ def test_link_stays_busy_while_scanning_for_control_events(region: MemoryControl
     assert outbox.next_frame(LEAD_BYTES) is None
     lead = outbox.next_frame(LEAD_BYTES - 1)
     assert lead is not None
-    assert spans(lead[0].runs) == [(state_of(region), 1, 3)]
+    assert spans(lead[0].batches) == [(state_of(region), 1, 3)]
 
 
 def test_control_event_written_during_a_backlog_is_fetched_separately(region: MemoryController) -> None:
@@ -221,7 +223,7 @@ def test_control_event_written_during_a_backlog_is_fetched_separately(region: Me
     assert outbox.add_commits(reading, commits_from(region, reading))
     frame = outbox.next_frame(LEAD_BYTES)
     assert frame is not None
-    assert spans(frame[0].runs) == [(control_of(region), 1, 1)]
+    assert spans(frame[0].batches) == [(control_of(region), 1, 1)]
 
 
 def test_backlog_leaves_capacity_for_live_control_events(region: MemoryController) -> None:
@@ -234,7 +236,7 @@ def test_backlog_leaves_capacity_for_live_control_events(region: MemoryControlle
     assert outbox.next_frame(0, expect_control_events=True) is not None
 
 
-def test_joined_run_is_split_at_its_signatures_during_live_control_traffic(region: MemoryController) -> None:
+def test_joined_batch_is_split_at_its_signatures_during_live_control_traffic(region: MemoryController) -> None:
     for _ in range(9):
         write_node(region, size=PART_BYTES // 2)
     region.write_policy("region-a", "urgent")
@@ -244,12 +246,12 @@ def test_joined_run_is_split_at_its_signatures_during_live_control_traffic(regio
     outbox.add_commits(reading, commits_from(region, reading)[:-1])
     parts = []
     while (part := outbox.next_frame(0, expect_control_events=True)) is not None:
-        parts += spans(part[0].runs)
-        [run] = part[0].runs.runs
-        signed = [r for commit in region.commits for r in commit.runs if r.signature == run.signature]
+        parts += spans(part[0].batches)
+        [batch] = part[0].batches.batches
+        signed = [r for commit in region.commits for r in commit.batches if r.signature == batch.signature]
         assert signed
-        assert run.signature.sequence == run.first_sequence + len(run.events) - 1
-        assert part[1] == sum(map(len, run.events))
+        assert batch.signature.sequence == batch.first_sequence + len(batch.events) - 1
+        assert part[1] == sum(map(len, batch.events))
     state = state_of(region)
     assert parts == [(state, 1, 2), (state, 3, 4), (state, 5, 6), (state, 7, 8), (state, 9, 9)]
 
@@ -270,7 +272,7 @@ def test_only_requested_streams_are_sent(region: MemoryController) -> None:
     assert streams == {control_of(region)}
 
 
-def test_only_missing_events_are_sent_even_within_a_run(region: MemoryController) -> None:
+def test_only_missing_events_are_sent_even_within_a_batch(region: MemoryController) -> None:
     key = Key("region-a", "nodes/n1", NODE_SPEC)
     region.submit(lambda p: [p.write(*key, node_pb2.NodeSpec(), principal="user:a") for _ in range(5)])
     write_node(region)

@@ -52,7 +52,7 @@ def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
         for _ in range(20):
             report(below, above)
         below.tick()
-    assert [len(run.events) for run in below.runs_sent()] == [20, 20, 20]
+    assert [len(batch.events) for batch in below.batches_sent()] == [20, 20, 20]
     below.tick()
     report(below, above)
     assert has_all(below, above)
@@ -89,5 +89,5 @@ def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledge
 
     below.carry_out(below.session.on_commit(below.now_ms, is_routine=is_routine))
 
-    assert below.kinds_sent() == ["runs"] * frames
-    assert [Lane(run.stream.lane) for run in below.runs_sent()] == [Lane.CONTROL, Lane.STATE]
+    assert below.kinds_sent() == ["batches"] * frames
+    assert [Lane(batch.stream.lane) for batch in below.batches_sent()] == [Lane.CONTROL, Lane.STATE]

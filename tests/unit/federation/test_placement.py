@@ -409,7 +409,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     root, backup = fleet.root, len(fleet.root.commits)
     root.now_ms += 60_000  # The zone's writes appear to predate the move.
     fleet.move()
-    [departure] = (run for run in root.commits[-1].runs if run.stream.domain == OLD)
+    [departure] = (batch for batch in root.commits[-1].batches if batch.stream.domain == OLD)
     fleet.old.submit(lambda p: p.write(OLD, NODE, ACTUAL_STATE, node_pb2.ActualState(), principal=""))
     if is_reconfigured:
         set_version(fleet.old, "forged")
@@ -471,11 +471,11 @@ def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...
     backup = len(root.commits)
     root.now_ms += 1_000
     fleet.move()
-    runs = [run for run in root.commits[-1].runs if run.stream.domain in recovered]
+    batches = [batch for batch in root.commits[-1].batches if batch.stream.domain in recovered]
     root.set_back(backup)
     root.go_on_after("1")
-    for run in runs:
-        root.receive("a peer", run)
+    for batch in batches:
+        root.receive("a peer", batch)
 
     root.submit(lambda p: finish_partial_moves(p, NODE))
     root.submit(lambda p: repeat_lost_arrival(p, NODE))

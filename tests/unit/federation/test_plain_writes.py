@@ -1,4 +1,4 @@
-"""Tests that the fast path for merging runs gives the same state as merging events individually."""
+"""Tests that the fast path for merging batches gives the same state as merging events individually."""
 
 from __future__ import annotations
 
@@ -76,8 +76,10 @@ STEPS = st.tuples(
 
 
 class DecoderOfSingleEvents(EventDecoder):
-    def decode_run(self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]) -> list[Write | None]:
-        return [self.decode(stream, n, raw) for n, raw in enumerate(events, run.first_sequence)]
+    def decode_batch(
+        self, stream: StreamId, batch: event_pb2.EventBatch, events: Sequence[bytes]
+    ) -> list[Write | None]:
+        return [self.decode(stream, n, raw) for n, raw in enumerate(events, batch.first_sequence)]
 
 
 class StateWithoutPlainWrites(FederationState):
@@ -140,9 +142,9 @@ def check_both_paths_agree(controller: MemoryController) -> None:
 def late_observer(root: MemoryController) -> MemoryController:
     """Returns a controller that got all events of the root first, also those that replaced events of the zone."""
     observer = MemoryController("observer", "elsewhere", root.root_signer)
-    runs = [run for commit in root.commits for run in commit.runs]
-    for run in sorted(runs, key=lambda run: run.stream.controller != root.name):
-        observer.receive(root.name, run)
+    batches = [batch for commit in root.commits for batch in commit.batches]
+    for batch in sorted(batches, key=lambda batch: batch.stream.controller != root.name):
+        observer.receive(root.name, batch)
     return observer
 
 
@@ -171,7 +173,7 @@ def test_any_history_gives_the_same_state_and_the_same_changes_on_both_paths(
     check_both_paths_agree(late_observer(root))
 
 
-def test_a_key_that_a_run_changes_many_times_is_reported_once() -> None:
+def test_a_key_that_a_batch_changes_many_times_is_reported_once() -> None:
     root = root_controller()
     key = Key(ROOT, "nodes/n1", ACTUAL_STATE)
     bodies = [node_pb2.ActualState(components=running_app(str(number))) for number in range(10)]

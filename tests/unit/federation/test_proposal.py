@@ -6,11 +6,11 @@ from federation.errors import InvalidWrite
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
 from federation.events.causality import EMPTY_CONTEXT
-from federation.events.chain import MAX_OWN_RUN_BYTES
+from federation.events.chain import MAX_OWN_BATCH_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.writes.pending_records import find_pending_timestamp_caps
-from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, Proposal
+from federation.writes.proposal import FULL_BATCHES, FULL_BYTES, MAX_EVENT_BYTES, Proposal
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
@@ -45,8 +45,8 @@ def policy(version: str = "v1") -> policy_pb2.PolicySpec:
     return policy_pb2.PolicySpec(version=version)
 
 
-def last_run(controller: MemoryController) -> event_pb2.Run:
-    return controller.commits[-1].runs[-1]
+def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
+    return controller.commits[-1].batches[-1]
 
 
 # Local writes.
@@ -177,10 +177,10 @@ def test_drafts_left_after_reverting_form_a_valid_commit(root: MemoryController,
     assert (winner.body().version, winner.sequence) == ("v2", 2)
 
 
-def test_reverting_also_drops_received_and_rejected_runs(root: MemoryController, region: MemoryController) -> None:
+def test_reverting_also_drops_received_and_rejected_batches(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    good = last_run(region)
-    bad = event_pb2.Run()
+    good = last_batch(region)
+    bad = event_pb2.EventBatch()
     bad.CopyFrom(good)
     bad.signature.chain_hash = bytes(32)
     proposal = proposal_of(root)
@@ -216,12 +216,12 @@ def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryContr
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
 
 
-def test_proposal_is_full_after_many_small_received_runs(root: MemoryController, region: MemoryController) -> None:
+def test_proposal_is_full_after_many_small_received_batches(root: MemoryController, region: MemoryController) -> None:
     proposal = proposal_of(root)
-    for _ in range(FULL_RUNS):
+    for _ in range(FULL_BATCHES):
         assert not proposal.is_full
         region.submit(lambda draft: put(draft, POLICY, policy("x")))
-        assert proposal.receive(region.name, region.commits[-1].runs[0]) is ReceiveResult.ACCEPTED
+        assert proposal.receive(region.name, region.commits[-1].batches[0]) is ReceiveResult.ACCEPTED
     assert proposal.is_full
     assert proposal.size < FULL_BYTES
 
@@ -234,11 +234,11 @@ def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(region
     assert len(built.data) <= proposal.size + 100
 
 
-def test_local_runs_are_split_to_fit_peer_limits(root: MemoryController, region: MemoryController) -> None:
+def test_local_batches_are_split_to_fit_peer_limits(root: MemoryController, region: MemoryController) -> None:
     region.submit(lambda p: [put(p, POLICY, policy("x" * 90_000)) for _ in range(7)])
-    runs = list(region.commits[-1].runs)
-    assert [len(run.events) for run in runs] == [2, 2, 2, 1]
-    assert all(sum(map(len, run.events)) <= MAX_OWN_RUN_BYTES for run in runs)
+    batches = list(region.commits[-1].batches)
+    assert [len(batch.events) for batch in batches] == [2, 2, 2, 1]
+    assert all(sum(map(len, batch.events)) <= MAX_OWN_BATCH_BYTES for batch in batches)
     root.receive_from(region)
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 7
     assert dict(region.replayed().table.items()) == dict(region.state.table.items())

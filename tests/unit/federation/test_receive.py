@@ -1,4 +1,4 @@
-"""Tests whether a run received from a peer is accepted, skipped or quarantined."""
+"""Tests whether a batch received from a peer is accepted, skipped or quarantined."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from federation.events import aspects
 from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.proposal import Proposal
-from federation.writes.receive import MAX_RUN_BYTES, ReceiveResult
+from federation.writes.receive import MAX_BATCH_BYTES, ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -31,15 +31,15 @@ def proposal_of(controller: MemoryController) -> Proposal:
     return Proposal(controller.state, controller.identity, controller.clock, controller.signer, controller.now_ms)
 
 
-def last_run(controller: MemoryController) -> event_pb2.Run:
-    return controller.commits[-1].runs[-1]
+def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
+    return controller.commits[-1].batches[-1]
 
 
 def signed(
     controller: MemoryController, stream: StreamId, first: int, start: bytes, events: list[bytes]
-) -> event_pb2.Run:
-    """A run with whatever is in it, under a good signature of its controller."""
-    return event_pb2.Run(
+) -> event_pb2.EventBatch:
+    """A batch with whatever is in it, under a good signature of its controller."""
+    return event_pb2.EventBatch(
         stream={
             "domain": stream.domain,
             "controller": stream.origin.controller,
@@ -52,20 +52,20 @@ def signed(
     )
 
 
-def test_run_is_accepted_once(root: MemoryController, region: MemoryController) -> None:
+def test_batch_is_accepted_once(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     proposal = proposal_of(root)
-    assert proposal.receive("x", last_run(region)) is ReceiveResult.ACCEPTED
-    assert proposal.receive("x", last_run(region)) is ReceiveResult.DUPLICATE
+    assert proposal.receive("x", last_batch(region)) is ReceiveResult.ACCEPTED
+    assert proposal.receive("x", last_batch(region)) is ReceiveResult.DUPLICATE
     root.receive_from(region)
-    assert root.submit(lambda p: p.receive("x", last_run(region))) is ReceiveResult.DUPLICATE
+    assert root.submit(lambda p: p.receive("x", last_batch(region))) is ReceiveResult.DUPLICATE
 
 
-def test_runs_of_one_stream_may_share_a_commit(root: MemoryController, region: MemoryController) -> None:
+def test_batches_of_one_stream_may_share_a_commit(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    first = last_run(region)
+    first = last_batch(region)
     region.write_policy("region-a", "v2")
-    second = last_run(region)
+    second = last_batch(region)
     results = root.submit(lambda p: [p.receive("x", first), p.receive("x", second)])
     assert results == [ReceiveResult.ACCEPTED, ReceiveResult.ACCEPTED]
     winner = root.state.winner(POLICY)
@@ -73,42 +73,42 @@ def test_runs_of_one_stream_may_share_a_commit(root: MemoryController, region: M
     assert winner.body().version == "v2"
 
 
-def test_already_stored_part_of_a_run_is_skipped(root: MemoryController, region: MemoryController) -> None:
+def test_already_stored_part_of_a_batch_is_skipped(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    first = last_run(region)
+    first = last_batch(region)
     region.write_policy("region-a", "v2")
-    second = last_run(region)
-    joined = event_pb2.Run(
+    second = last_batch(region)
+    joined = event_pb2.EventBatch(
         stream=first.stream, first_sequence=1, events=[*first.events, *second.events], signature=second.signature
     )
     root.receive("x", first)
     root.receive("x", joined)
-    taken = last_run(root)
+    taken = last_batch(root)
     assert (taken.first_sequence, list(taken.events)) == (2, list(second.events))
     assert dict(root.replayed().table.items()) == dict(root.state.table.items())
 
 
-def test_run_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
+def test_batch_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     region.write_policy("region-a", "v2")
     proposal = proposal_of(root)
-    assert proposal.receive("x", last_run(region)) is ReceiveResult.GAP
+    assert proposal.receive("x", last_batch(region)) is ReceiveResult.GAP
     assert proposal.is_empty
 
 
-def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
-    """Why a run is kept without effect."""
-    assert controller.submit(lambda p: p.receive("a peer", run)) is ReceiveResult.QUARANTINED
+def refusal(controller: MemoryController, batch: event_pb2.EventBatch) -> str:
+    """Why a batch is kept without effect."""
+    assert controller.submit(lambda p: p.receive("a peer", batch)) is ReceiveResult.QUARANTINED
     [refused] = controller.commits[-1].quarantined
     assert refused.peer == "a peer"
-    assert refused.run.stream == run.stream
+    assert refused.batch.stream == batch.stream
     return refused.reason
 
 
-def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
+def test_batch_that_contradicts_its_chain_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    changed = event_pb2.Run()
-    changed.CopyFrom(last_run(region))
+    changed = event_pb2.EventBatch()
+    changed.CopyFrom(last_batch(region))
     changed.events[0] += b"\x12\x01x"
     # Its signature is good: it was damaged on the way, or a log was set back.
     assert root.submit(lambda p: p.receive("x", changed)) is ReceiveResult.GAP
@@ -116,18 +116,18 @@ def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, 
     assert refusal(root, changed) == "CHAIN_MISMATCH"
 
 
-def test_run_with_an_invalid_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
+def test_batch_with_an_invalid_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    forged = event_pb2.Run()
-    forged.CopyFrom(last_run(region))
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(last_batch(region))
     forged.signature.value = bytes(64)
     assert refusal(root, forged) == "BATCH_SIGNATURE_INVALID"
 
 
-def test_run_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
+def test_batch_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
-    run = signed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
-    assert refusal(root, run) == "UNDECODABLE"
+    batch = signed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
+    assert refusal(root, batch) == "UNDECODABLE"
 
 
 @pytest.mark.parametrize("incarnation", ["1", "1-2", "2"])
@@ -137,9 +137,9 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     origin = region.identity.origin._replace(incarnation=incarnation)
     stream = StreamId("region-a", origin, Lane.STATE)
     event = event_pb2.Event(subject="nodes/n1", node_spec=node_pb2.NodeSpec())
-    run = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
+    batch = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     # The session ends, and positions are compared anew.
-    assert region.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.GAP
+    assert region.submit(lambda p: p.receive(root.name, batch)) is ReceiveResult.GAP
     forged = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     forged.signature.value = bytes(64)
     assert refusal(region, forged) == "OWN_STREAM_AHEAD"
@@ -149,29 +149,29 @@ def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_know
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    run = last_run(region)
+    batch = last_batch(region)
     successor = MemoryController(region.name, "region-a", root.root_signer, incarnation="2")
-    assert successor.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.KEY_AWAITED
+    assert successor.submit(lambda p: p.receive(root.name, batch)) is ReceiveResult.KEY_AWAITED
     successor.receive_from(root)
-    assert successor.submit(lambda p: p.receive(root.name, run)) is ReceiveResult.ACCEPTED
+    assert successor.submit(lambda p: p.receive(root.name, batch)) is ReceiveResult.ACCEPTED
     assert successor.state.winner(POLICY) is not None
     assert dict(successor.replayed().table.items()) == dict(successor.state.table.items())
 
 
 @pytest.mark.parametrize(
-    "broken", [{"events": []}, {"first_sequence": 0}, {"first_sequence": 2}, {"events": [b"x" * (MAX_RUN_BYTES + 1)]}]
+    "broken", [{"events": []}, {"first_sequence": 0}, {"first_sequence": 2}, {"events": [b"x" * (MAX_BATCH_BYTES + 1)]}]
 )
-def test_malformed_run_is_an_error(region: MemoryController, broken: dict[str, object]) -> None:
+def test_malformed_batch_is_an_error(region: MemoryController, broken: dict[str, object]) -> None:
     region.write_policy("region-a", "v1")
-    run = event_pb2.Run()
-    run.CopyFrom(last_run(region))
+    batch = event_pb2.EventBatch()
+    batch.CopyFrom(last_batch(region))
     for field, value in broken.items():
         if field == "events":
-            del run.events[:]
-            run.events.extend(value)  # type: ignore[arg-type]
+            del batch.events[:]
+            batch.events.extend(value)  # type: ignore[arg-type]
         else:
-            setattr(run, field, value)
+            setattr(batch, field, value)
     proposal = proposal_of(region)
     with pytest.raises(InvalidWrite):
-        proposal.receive("x", run)
+        proposal.receive("x", batch)
     assert proposal.is_empty

@@ -27,15 +27,15 @@ def replace(root: MemoryController, stolen: MemoryController) -> MemoryControlle
     new_host = MemoryController(stolen.name, stolen.identity.domain, root.root_signer)
     root.expel(stolen.name)
     root.grant_key(stolen.name, new_host.signer.public_key)
-    for run in (run for commit in root.commits for run in commit.runs):
-        if run.stream.controller == root.name:
-            new_host.receive(root.name, run)
+    for batch in (batch for commit in root.commits for batch in commit.batches):
+        if batch.stream.controller == root.name:
+            new_host.receive(root.name, batch)
     new_host.go_on()
     return new_host
 
 
 def sync(child: MemoryController, parent: MemoryController) -> None:
-    """Runs a session, and another one if the child ends the first to receive runs that waited for a key."""
+    """Runs a session, and another one if the child ends the first to receive batches that waited for a key."""
     if connected(child, parent)[0].closed:
         connected(child, parent)
 
@@ -47,13 +47,13 @@ def test_positions_are_compared_again_once_the_valid_fork_has_arrived() -> None:
     root.receive_from(stolen)
     region = replace(root, stolen)
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, "zone-control", "zone")
-    stream = stream_from_message(stolen.commits[-1].runs[0].stream)
+    stream = stream_from_message(stolen.commits[-1].batches[0].stream)
     forged_position = sync_pb2.StreamPosition(sequence=1, chain_hash=b"the thief's fork")
     first_session, second_session = DivergenceTracker(scope), DivergenceTracker(scope)
 
     first_session.record_position(stream, forged_position)
     assert not first_session.needs_new_comparison(tree_changed=False)
-    region.receive(root.name, stolen.commits[-1].runs[0])
+    region.receive(root.name, stolen.commits[-1].batches[0])
     second_session.record_position(stream, forged_position)
 
     assert first_session.needs_new_comparison(tree_changed=False)
@@ -69,7 +69,7 @@ def test_revoked_key_starts_no_stream_in_the_new_generation(domain: str) -> None
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
         stolen.write_policy(domain, "forged")
 
-    result = root.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
+    result = root.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].batches[0]))
 
     assert result is ReceiveResult.QUARANTINED
 
@@ -83,7 +83,7 @@ def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zon
     stolen.identity, stolen.signer = region.identity, Ed25519Signer.generate()
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
         stolen.write_policy("region", "forged")
-    zone.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
+    zone.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].batches[0]))
 
     genuine = region.write_policy("region", "genuine")
     zone.receive_from(region)
@@ -104,7 +104,7 @@ def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_fr
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
         stolen.write_policy(domain, "forged")
     scope = LinkScope(zone.state, ZONE, zone.name, PeerRole.PARENT, stolen.name, domain)
-    zone.submit(lambda p: receive_on_link(p, scope, stolen.commits[-1].runs[0]))
+    zone.submit(lambda p: receive_on_link(p, scope, stolen.commits[-1].batches[0]))
 
     region.write_policy(domain, "genuine")
     sync(zone, region)

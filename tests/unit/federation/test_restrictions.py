@@ -27,7 +27,7 @@ from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import MemoryController, controller_below
 from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.revoked_tree import ZONE, Tree, records, runs_of, stream_of, taken, version
+from tests.unit.federation.revoked_tree import ZONE, Tree, batches_of, records, stream_of, taken, version
 
 # What a revocation voids.
 
@@ -51,8 +51,8 @@ def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: T
 def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> None:
     tree.region.expel(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
-    [run] = runs_of(tree.zone)
-    assert taken(tree.region, run) is ReceiveResult.QUARANTINED
+    [batch] = batches_of(tree.zone)
+    assert taken(tree.region, batch) is ReceiveResult.QUARANTINED
     assert version(tree.region.state) == ""
 
 
@@ -76,7 +76,7 @@ def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
     chain = chain_start(stream_of(tree.zone))
-    chains = [chain := extend_chain(chain, run.events) for run in runs_of(tree.zone)]
+    chains = [chain := extend_chain(chain, batch.events) for batch in batches_of(tree.zone)]
     for last, by in ((3, tree.region), (1, tree.root), (2, tree.region)):
         by.expel(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
     tree.root.receive_from(tree.region)
@@ -138,20 +138,20 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
     chain = chain_start(stream)
     for number, event in enumerate(told, 1):
         chain = extend_chain(chain, [event])
-        run = event_pb2.Run(
+        batch = event_pb2.EventBatch(
             stream=stream_to_message(stream),
             first_sequence=number,
             events=[event],
             signature=sign_chain(tree.zone.signer, stream, number, chain),
         )
-        assert taken(observer, run) is ReceiveResult.ACCEPTED
+        assert taken(observer, batch) is ReceiveResult.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name)
 
-    for run in (run for commit in tree.region.commits for run in commit.runs):
-        observer.submit(partial(Proposal.receive, peer=tree.region.name, run=run))
+    for batch in (batch for commit in tree.region.commits for batch in commit.batches):
+        observer.submit(partial(Proposal.receive, peer=tree.region.name, batch=batch))
 
     assert version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
     assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONFLICT"
@@ -163,8 +163,8 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
     stream = stream_of(tree.zone)
     tree.zone.write_policy(ZONE, "v1")
     tree.region.receive_from(tree.zone)
-    [held] = runs_of(tree.zone)
-    fork = event_pb2.Run(
+    [held] = batches_of(tree.zone)
+    fork = event_pb2.EventBatch(
         stream=held.stream,
         first_sequence=2,
         events=held.events,
@@ -256,9 +256,9 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tre
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
     write_in_ungranted_generation(thief)
-    # A controller stores such a run only if it does not know the key yet.
+    # A controller stores such a batch only if it does not know the key yet.
     observer = tree.observer()
-    observer.receive(thief.name, thief.commits[-1].runs[0])
+    observer.receive(thief.name, thief.commits[-1].batches[0])
     observer.receive_from(tree.region)
 
     tree.region.expel(tree.zone.name)
@@ -279,7 +279,7 @@ def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tre
 
     tree.zone.go_on()
     tree.zone.write_policy(ZONE, "healed")
-    tree.region.receive(tree.zone.name, tree.zone.commits[-1].runs[0])
+    tree.region.receive(tree.zone.name, tree.zone.commits[-1].batches[0])
     assert version(tree.region.state) == "healed"
 
 
@@ -370,9 +370,9 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
     writers = [tree.root, tree.region, tree.zone, branch]
     outcomes = []
     for chance in (random.Random(order), random.Random(order + 1)):
-        streams: dict[StreamId, list[event_pb2.Run]] = {}
-        for run in runs_of(*writers):
-            streams.setdefault(stream_from_message(run.stream), []).append(run)
+        streams: dict[StreamId, list[event_pb2.EventBatch]] = {}
+        for batch in batches_of(*writers):
+            streams.setdefault(stream_from_message(batch.stream), []).append(batch)
         observer = tree.observer()
         while streams:
             stream = chance.choice(sorted(streams))
@@ -381,8 +381,8 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
                 del streams[stream]
         # What was refused is sent again in the next session.
         for _ in writers:
-            for run in runs_of(*writers):
-                taken(observer, run)
+            for batch in batches_of(*writers):
+                taken(observer, batch)
         assert records(observer.replayed()) == records(observer.state)
         outcomes.append(records(observer.state))
     assert outcomes[0] == outcomes[1]
@@ -395,9 +395,9 @@ def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None
     tree = history(chance)
     branch = tree.branch  # type: ignore[attr-defined]
     observer = tree.observer()
-    runs = runs_of(tree.root, tree.region, tree.zone, branch)
-    for run in sorted(runs, key=lambda run: (run.first_sequence, chance.random())):
-        taken(observer, run)
+    batches = batches_of(tree.root, tree.region, tree.zone, branch)
+    for batch in sorted(batches, key=lambda batch: (batch.first_sequence, chance.random())):
+        taken(observer, batch)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
     state, store = FederationState(*fresh, whole.validity.preloaded), MemoryStore()

@@ -16,7 +16,7 @@ from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
-from federation.sync.fork_search import PeerPosition, has_position, read_run, read_signature
+from federation.sync.fork_search import PeerPosition, has_position, read_batch, read_signature
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
@@ -57,7 +57,10 @@ def keep_days(controller: MemoryController, days: int) -> int:
 def versions_in(controller: MemoryController) -> list[str]:
     """Returns the reported versions that are still in the log."""
     events = [
-        event_pb2.Event.FromString(raw) for commit in controller.commits for run in commit.runs for raw in run.events
+        event_pb2.Event.FromString(raw)
+        for commit in controller.commits
+        for batch in commit.batches
+        for raw in batch.events
     ]
     return [app_state(e.actual_state).version for e in events if e.HasField("actual_state")]
 
@@ -113,12 +116,12 @@ def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
     for number in range(6):
         report(region, f"v{number}")
     assert keep_days(region, 3) > 0
-    runs = sum(len(commit.runs) for commit in region.commits)
+    batches = sum(len(commit.batches) for commit in region.commits)
     for number in range(6, 12):
         report(region, f"v{number}")
     assert keep_days(region, 1) > 0
-    # Runs of which nothing is left are joined.
-    assert sum(len(commit.runs) for commit in region.commits) < runs + 6
+    # Batches of which nothing is left are joined.
+    assert sum(len(commit.batches) for commit in region.commits) < batches + 6
     assert view(region.replayed()) == view(region.state)
 
 
@@ -171,13 +174,13 @@ def test_a_restored_parent_recovers_pruned_history_from_a_child(
     assert view(root.state) == before
 
 
-def test_the_remaining_events_of_a_pruned_run_are_verified(root: MemoryController, region: MemoryController) -> None:
+def test_the_remaining_events_of_a_pruned_batch_are_verified(root: MemoryController, region: MemoryController) -> None:
     pruned, kept = report(root, "v1").raw, report(root, "v2").raw
-    [last] = root.commits[-1].runs
+    [last] = root.commits[-1].batches
 
     def receive(*events: bytes) -> ReceiveResult:
-        run = event_pb2.Run(stream=last.stream, first_sequence=1, events=events, signature=last.signature)
-        return region.submit(lambda p: p.receive(root.name, run))
+        batch = event_pb2.EventBatch(stream=last.stream, first_sequence=1, events=events, signature=last.signature)
+        return region.submit(lambda p: p.receive(root.name, batch))
 
     for placeholder in (PRUNED_EVENT, build_placeholder(pruned)):
         assert receive(placeholder, kept.replace(b"v2", b"v3")) is not ReceiveResult.ACCEPTED
@@ -187,28 +190,28 @@ def test_the_remaining_events_of_a_pruned_run_are_verified(root: MemoryControlle
 def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) -> None:
     previous_hash = region.state.chain_hash(reports_of(region)._replace(lane=Lane.CONTROL))
     region.write_policy("region-a", "v1")
-    run = region.commits[-1].runs[0]
-    assert matches_signature(previous_hash, run)
-    for placeholder in (build_placeholder(run.events[0]), PRUNED_EVENT):
-        run.events[0] = placeholder
-        assert not matches_signature(previous_hash, run)
+    batch = region.commits[-1].batches[0]
+    assert matches_signature(previous_hash, batch)
+    for placeholder in (build_placeholder(batch.events[0]), PRUNED_EVENT):
+        batch.events[0] = placeholder
+        assert not matches_signature(previous_hash, batch)
 
 
-def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
+def test_a_child_cannot_vouch_for_collapsed_batches_of_a_revoked_stream(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "zone-control", "zone")
     connected(region, root)
     stream = reports_of(region)
     report(region, "v1")
-    [run] = region.commits[-1].runs
-    run.events[0] = PRUNED_EVENT
+    [batch] = region.commits[-1].batches
+    batch.events[0] = PRUNED_EVENT
     positions = {
         each: (progress.received, progress.chain_hash) for each, progress in region.state.own_streams().items()
     }
     root.expel(region.name, positions)
 
-    assert root.submit(lambda p: p.receive(zone.name, run)) is ReceiveResult.QUARANTINED
+    assert root.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.QUARANTINED
     assert root.last_applied is not None
     assert root.last_applied.quarantined == [(stream, EVENTS_REMOVED)]
 
@@ -229,13 +232,13 @@ def test_forks_are_detected_among_pruned_events(
 
     position = PeerPosition(stream, 2, root.state.chain_hash(stream))
     assert read_on(has_position(region.state, position), region.read) is not is_forked
-    run = read_on(read_run(region.state.streams[stream].index, stream, 3), region.read)
-    result = root.submit(lambda p: p.receive(region.name, run))
+    batch = read_on(read_batch(region.state.streams[stream].index, stream, 3), region.read)
+    result = root.submit(lambda p: p.receive(region.name, batch))
     assert result is (ReceiveResult.GAP if is_forked else ReceiveResult.ACCEPTED)
 
 
-@pytest.mark.parametrize("is_inside", [False, True], ids=["after the run", "inside the run"])
-def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
+@pytest.mark.parametrize("is_inside", [False, True], ids=["after the batch", "inside the batch"])
+def test_a_bundle_repairs_a_fork_although_a_pruned_batch_exceeds_the_buffer(
     root: MemoryController, region: MemoryController, is_inside: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.sync.bundle_forks.MAX_FORK_BYTES", 1)
@@ -248,7 +251,9 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     local_commits = list(region.commits)
     region.set_back(end)
     report(region, "at the root")
-    runs = [run for commit in region.commits for run in commit.runs if stream_from_message(run.stream) == stream]
+    batches = [
+        batch for commit in region.commits for batch in commit.batches if stream_from_message(batch.stream) == stream
+    ]
     root.receive_from(region)
     region.commits = local_commits
     region.set_back(len(local_commits))
@@ -258,21 +263,23 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
     detector = BundleForkDetector(scope, region.identity.incarnation)
     read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
-    for run in runs:
-        read_on(detector.add_run(run), region.read)
+    for batch in batches:
+        read_on(detector.add_batch(batch), region.read)
     result = read_on(search := detector.compare(), region.read)
-    while isinstance(result, event_pb2.Run):
-        offset = region.submit(partial(adopt, run=result, peer=root.name))
+    while isinstance(result, event_pb2.EventBatch):
+        offset = region.submit(partial(adopt, batch=result, peer=root.name))
         result = read_on(search, region.read, offset)
     assert stream in result.local_truncations
     region.submit(lambda p: truncate(p, result.local_truncations, root.name, result.adopted_offset))
-    for run in runs[region.state.received(stream) :]:
-        region.receive(root.name, run)
+    for batch in batches[region.state.received(stream) :]:
+        region.receive(root.name, batch)
 
     assert region.state.chain_hash(stream) == root.state.chain_hash(stream)
 
 
-def test_a_truncation_splits_runs_that_were_joined_meanwhile(root: MemoryController, region: MemoryController) -> None:
+def test_a_truncation_splits_batches_that_were_joined_meanwhile(
+    root: MemoryController, region: MemoryController
+) -> None:
     for number in range(5):
         report(region, f"v{number}")
     stream = reports_of(region)
@@ -290,9 +297,9 @@ def test_sequence_numbers_are_preserved(region: MemoryController) -> None:
     numbers = {
         number
         for commit in region.commits
-        for run in commit.runs
-        if stream_from_message(run.stream) == reports_of(region)
-        for number, _ in enumerate(run.events, run.first_sequence)
+        for batch in commit.batches
+        if stream_from_message(batch.stream) == reports_of(region)
+        for number, _ in enumerate(batch.events, batch.first_sequence)
     }
     assert numbers == {write.sequence for write in writes}
 
@@ -323,7 +330,7 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
     region.go_on()
 
     assert recover_pruned_values(region) == is_pruned
-    root.receive(region.name, region.commits[-1].runs[0])
+    root.receive(region.name, region.commits[-1].batches[0])
     assert recover_pruned_values(root) == is_pruned
     region.receive_from(root)
 
@@ -358,7 +365,7 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
     region.go_on()
 
     assert recover_pruned_values(region) == 1
-    root.receive(region.name, region.commits[-1].runs[0])
+    root.receive(region.name, region.commits[-1].batches[0])
     assert recover_pruned_values(root) == 1
     region.receive_from(root)
 
@@ -431,7 +438,7 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
-def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
+def test_a_collapsed_batch_cannot_hide_a_forgery_from_a_restored_parent(
     root: MemoryController, region: MemoryController, overlaps: bool
 ) -> None:
     region.receive_from(root)
@@ -444,7 +451,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     region.receive_from(zone)
     region.expel(zone.name)
     root.receive_from(region)
-    collapsed = deepcopy(zone.commits[-1].runs[0])
+    collapsed = deepcopy(zone.commits[-1].batches[0])
     collapsed.events[0] = PRUNED_EVENT
     zone.commits = stolen_commits
     zone.state = zone.replayed()
@@ -455,8 +462,8 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     region.set_back(backup)
     region.go_on_after("1")
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.CHILD, zone.name, "zone")
-    for run in (zone.commits[-1].runs[0], collapsed):
-        region.submit(partial(receive_on_link, scope=scope, run=run))
+    for batch in (zone.commits[-1].batches[0], collapsed):
+        region.submit(partial(receive_on_link, scope=scope, batch=batch))
 
     below, _ = connected(region, root)
 

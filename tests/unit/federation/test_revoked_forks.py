@@ -20,7 +20,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
-from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, records, runs_of, stream_of, version
+from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, batches_of, records, stream_of, version
 from tests.unit.federation.session_wire import connected
 
 
@@ -65,19 +65,19 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
     tree = forked(1)
     stream, named = stream_of(tree.zone), bytes(32)
     tree.root.expel(tree.zone.name, {stream: (2, named)})
-    first, second = runs_of(tree.zone)
-    run = event_pb2.Run(
+    first, second = batches_of(tree.zone)
+    batch = event_pb2.EventBatch(
         stream=first.stream, first_sequence=1, events=[*first.events, *second.events], signature=second.signature
     )
     if hides_events:
-        run.events[1] = PRUNED_EVENT
-        run.signature.CopyFrom(sign_chain(tree.zone.signer, stream, 2, named))
+        batch.events[1] = PRUNED_EVENT
+        batch.signature.CopyFrom(sign_chain(tree.zone.signer, stream, 2, named))
 
     search = compare(tree.root.state, "1", tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False)
     read_on(search, tree.root.read)
     read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
 
-    assert read_on(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
+    assert read_on(search, tree.root.read, sync_pb2.BatchShown(batch=batch)) == ForkResult()
 
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
@@ -85,17 +85,17 @@ def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: 
     tree = forked(lost_writes)
     root, region = tree.root, tree.region
     region.expel(tree.zone.name)
-    root.receive(region.name, region.commits[-1].runs[0])
+    root.receive(region.name, region.commits[-1].batches[0])
     scope = LinkScope(root.state, root.identity.domain, root.name, PeerRole.CHILD, region.name, region.identity.domain)
     detector = BundleForkDetector(scope, root.identity.incarnation)
 
     read_on(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
-    for run in runs_of(tree.zone):
-        read_on(detector.add_run(run), root.read)
+    for batch in batches_of(tree.zone):
+        read_on(detector.add_batch(batch), root.read)
     search = detector.compare()
     found = read_on(search, root.read)
-    while isinstance(found, event_pb2.Run):
-        found = read_on(search, root.read, root.submit(partial(adopt, run=found, peer=region.name)))
+    while isinstance(found, event_pb2.EventBatch):
+        found = read_on(search, root.read, root.submit(partial(adopt, batch=found, peer=region.name)))
     root.submit(lambda p: truncate(p, found.local_truncations, region.name, found.adopted_offset))
 
     assert version(root.state) == "new2"
@@ -144,8 +144,8 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_
     region.write_policy(ZONE, "genuine", principal="user:operator")
     root.receive_from(region)
     root.expel(region.name)
-    for run in root.commits[-1].runs:
-        zone.receive(region.name, run)
+    for batch in root.commits[-1].batches:
+        zone.receive(region.name, batch)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
     zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
@@ -186,12 +186,12 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
     region.write_policy(ZONE, "genuine", principal="user:operator")
     root.receive_from(region)
     if is_masked:
-        root.receive(region.name, zone.commits[-1].runs[0])
+        root.receive(region.name, zone.commits[-1].batches[0])
     root.expel(region.name)
     if case != "revoked later":
         root.write_policy(ZONE, "root")
-        for run in runs_of(root):
-            zone.receive(region.name, run)
+        for batch in batches_of(root):
+            zone.receive(region.name, batch)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
     zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
@@ -206,17 +206,17 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
     tree = Tree()
     zone, region, signer = tree.zone, tree.region, Ed25519Signer.generate()
     zone.write_policy(ZONE, "forged")
-    events = runs_of(zone)[-1].events
+    events = batches_of(zone)[-1].events
     region.expel(zone.name)
     generation = choose_generation(zone.identity.incarnation, region.now_ms, signer.public_key)
     stream = StreamId(ZONE, Origin(zone.name, generation), Lane.CONTROL)
     chain_hash = extend_chain(region.state.chain_hash(stream), events)
-    run = event_pb2.Run(
+    batch = event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=1,
         events=events,
         signature=sign_chain(signer, stream, len(events), chain_hash),
     )
 
-    assert region.submit(lambda p: p.receive(zone.name, run)) is ReceiveResult.KEY_AWAITED
+    assert region.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.KEY_AWAITED
     assert stream not in region.state.streams

@@ -10,7 +10,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
 from federation.errors import WrongState
 from federation.events.aspects import POLICY, STREAM_REVOKED
-from federation.events.chain import build_signed_runs, chain_start
+from federation.events.chain import build_signed_batches, chain_start
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.events.incarnations import get_preceding_incarnation
@@ -54,11 +54,11 @@ def replace_keys(
 
 
 def offer(sender: MemoryController, receiver: MemoryController, domain: str = "") -> None:
-    """Sends all runs, or those of one domain, whether or not the receiver accepts them."""
+    """Sends all batches, or those of one domain, whether or not the receiver accepts them."""
     for commit in sender.commits:
-        for run in commit.runs:
-            if domain in ("", run.stream.domain):
-                receiver.submit(lambda proposal, run=run: proposal.receive(sender.name, run))  # type: ignore[misc]
+        for batch in commit.batches:
+            if domain in ("", batch.stream.domain):
+                receiver.submit(lambda proposal, batch=batch: proposal.receive(sender.name, batch))  # type: ignore[misc]
 
 
 def read_version(controller: MemoryController, domain: str) -> str:
@@ -138,13 +138,13 @@ def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
     write = root.write_policy(ROOT, "old")
     signer, offset = Ed25519Signer.generate() if invents_key else root.signer, len(root.commits)
     replace_keys(root)
-    [first] = root.commits[offset].runs
+    [first] = root.commits[offset].batches
     stream, writes = stream_from_message(first.stream), [write._replace(sequence=2)]
-    [(forged, _)] = build_signed_runs(signer, stream, first.signature.chain_hash, writes, b"")
+    [(forged, _)] = build_signed_batches(signer, stream, first.signature.chain_hash, writes, b"")
 
     if not is_same_commit:
         zone.receive(root.name, first)
-    zone.submit(lambda proposal: [proposal.receive(root.name, run) for run in (first, forged)])
+    zone.submit(lambda proposal: [proposal.receive(root.name, batch) for batch in (first, forged)])
     offer(root, zone)
 
     assert zone.state.validity.restrictions.revoked_incarnation(root.name)
@@ -156,12 +156,12 @@ def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     replace_keys(root)
     write = root.write_policy(ROOT, "genuine")._replace(sequence=1)
     stream = StreamId(ROOT, write.origin, POLICY.lane)
-    [(run, _)] = build_signed_runs(stolen_key, stream, chain_start(stream), [write], b"")
-    claimed = PeerPosition(stream, run.signature.sequence, run.signature.chain_hash)
+    [(batch, _)] = build_signed_batches(stolen_key, stream, chain_start(stream), [write], b"")
+    claimed = PeerPosition(stream, batch.signature.sequence, batch.signature.chain_hash)
 
     search = compare(root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
-    assert isinstance(read_on(search, root.read, ForkFound(signatures=[run.signature])), FindFork)
+    assert isinstance(read_on(search, root.read, ForkFound(signatures=[batch.signature])), FindFork)
     result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))
 
     assert result == ForkResult(peer_truncations={stream: 0})

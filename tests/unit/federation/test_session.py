@@ -108,7 +108,7 @@ def test_new_session_resends_nothing(root: MemoryController, region: MemoryContr
     region.write_policy("region-a", "v1")
     connected(region, root)
     below, above = connected(region, root)
-    assert below.runs_sent() == above.runs_sent() == []
+    assert below.batches_sent() == above.batches_sent() == []
     assert below.session.is_in_sync
 
 
@@ -140,9 +140,9 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     below, above = connected(region, root)
 
     first = min(
-        run.first_sequence
-        for run in below.runs_sent()
-        if run.signature.sequence > reached and len(run.events[0]) > 50_000
+        batch.first_sequence
+        for batch in below.batches_sent()
+        if batch.signature.sequence > reached and len(batch.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
@@ -156,8 +156,8 @@ def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) 
     zone.write_policy("edge-a1", "v1")
     connected(zone, region)
     connected(region, root)
-    [sent] = [r for c in zone.commits for r in c.runs if r.stream.controller == zone.name]
-    [held] = [r for c in root.commits for r in c.runs if r.stream.controller == zone.name]
+    [sent] = [r for c in zone.commits for r in c.batches if r.stream.controller == zone.name]
+    [held] = [r for c in root.commits for r in c.batches if r.stream.controller == zone.name]
     assert held == sent
 
 
@@ -219,9 +219,9 @@ def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: Mem
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     region.write_policy("global", "intruding")
-    runs = sync_pb2.Runs(runs=region.commits[-1].runs[:1])
+    batches = sync_pb2.EventBatches(batches=region.commits[-1].batches[:1])
 
-    above.take(sync_pb2.Frame(runs=runs))
+    above.take(sync_pb2.Frame(batches=batches))
 
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR

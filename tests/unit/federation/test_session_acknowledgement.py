@@ -26,7 +26,7 @@ def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
     below.wake()
     exchange(below, above)
 
-    in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
+    in_flight = sum(len(e) for batch in below.batches_sent() for e in batch.events)
     assert CREDIT_BYTES <= in_flight < CREDIT_BYTES + 256 * 1024
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 0
 
@@ -59,7 +59,7 @@ def test_excessive_credit_is_capped(root: MemoryController) -> None:
     for _ in range(200):
         write_large_policy(region)
     below.wake()
-    in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
+    in_flight = sum(len(e) for batch in below.batches_sent() for e in batch.events)
     assert MAX_CREDIT_BYTES <= in_flight < MAX_CREDIT_BYTES + 256 * 1024
 
 
@@ -101,7 +101,7 @@ def test_position_beyond_the_last_write_acknowledges_nothing(root: MemoryControl
     hello = sync_pb2.Hello(versions=VERSIONS, controller=root.name, domain=ROOT, credit_bytes=1000)
     below.take(sync_pb2.Frame(hello=hello))
     below.take(sync_pb2.Frame(have_digests=sync_pb2.HaveDigests(last=True)))
-    ahead = sync_pb2.StreamPosition(stream=region.commits[-1].runs[0].stream, sequence=99)
+    ahead = sync_pb2.StreamPosition(stream=region.commits[-1].batches[0].stream, sequence=99)
     below.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[ahead], last=True)))
     assert above.closed is None
     assert below.acknowledged == []
@@ -128,7 +128,7 @@ def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(roo
     assert below.session.acked[stream] == 1
     assert not below.session.is_in_sync
     returned = sum(f.credit.bytes for f in above.sent if f.HasField("credit"))
-    assert returned == sum(len(e) for run in below.runs_sent() for e in run.events)
+    assert returned == sum(len(e) for batch in below.batches_sent() for e in batch.events)
 
     above.carry_out(above.session.on_chunk_resolved("second", root.now_ms))
     exchange(below, above)
@@ -143,7 +143,7 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(ro
     below, above = connected(region, root, parent_settings={"stores_blobs": True})
     assert stream not in below.session.acked
     assert all(stream not in each.positions for each in below.acknowledged)
-    assert not below.runs_sent()
+    assert not below.batches_sent()
     above.session.delay_ack(stream, 1, ["first"])
     above.carry_out(above.session.on_blobs_checked(root.now_ms))
     exchange(below, above)

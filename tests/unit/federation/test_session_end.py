@@ -59,7 +59,7 @@ FRAMES = {
     "hello": sync_pb2.Frame(hello=sync_pb2.Hello()),
     "have_digests": sync_pb2.Frame(have_digests=sync_pb2.HaveDigests()),
     "have_positions": sync_pb2.Frame(have_positions=sync_pb2.HavePositions()),
-    "runs": sync_pb2.Frame(runs=sync_pb2.Runs()),
+    "batches": sync_pb2.Frame(batches=sync_pb2.EventBatches()),
     "ack": sync_pb2.Frame(ack=sync_pb2.Ack()),
     "credit": sync_pb2.Frame(credit=sync_pb2.Credit()),
     "forward": sync_pb2.Frame(forward=sync_pb2.Forward()),
@@ -91,11 +91,11 @@ def assert_out_of_place(side: Side, kind: str) -> None:
     assert side.kinds_sent()[-1] == "goodbye"
 
 
-def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
+def test_batches_without_a_stream_end_the_session(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
-    runs = sync_pb2.Runs(runs=[event_pb2.Run()])
-    above.take(sync_pb2.Frame(runs=runs))
+    batches = sync_pb2.EventBatches(batches=[event_pb2.EventBatch()])
+    above.take(sync_pb2.Frame(batches=batches))
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
 

@@ -25,7 +25,7 @@ def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(root: Me
     assert above.session.peer_in_sync
 
 
-def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(root: MemoryController) -> None:
+def test_peer_that_sends_batches_is_out_of_sync_until_it_reports_otherwise(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     assert above.session.peer_in_sync

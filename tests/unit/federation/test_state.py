@@ -32,12 +32,12 @@ def region(root: MemoryController) -> MemoryController:
     return controller_below(root, "region-a-control", "region-a")
 
 
-def runs_of(controller: MemoryController) -> list[event_pb2.Run]:
-    return [run for commit in controller.commits for run in commit.runs]
+def batches_of(controller: MemoryController) -> list[event_pb2.EventBatch]:
+    return [batch for commit in controller.commits for batch in commit.batches]
 
 
-def receive(proposal: Proposal, run: event_pb2.Run) -> ReceiveResult:
-    return proposal.receive("a peer", run)
+def receive(proposal: Proposal, batch: event_pb2.EventBatch) -> ReceiveResult:
+    return proposal.receive("a peer", batch)
 
 
 def records(state: FederationState) -> object:
@@ -90,7 +90,7 @@ def test_commit_with_a_gap_in_a_stream_is_a_corrupt_log(root: MemoryController) 
     commit = event_pb2.Commit()
     commit.CopyFrom(root.commits[-1])
     commit.offset += 1
-    commit.runs[0].first_sequence += 5
+    commit.batches[0].first_sequence += 5
     with pytest.raises(CorruptLog, match="expected event"):
         root.state.apply(commit.offset, commit)
 
@@ -119,8 +119,8 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     stranger = MemoryController("observer", ROOT, root.root_signer)
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
 
-    for run in runs_of(zone)[-1:]:
-        stranger.receive("edge-a1-control", run)
+    for batch in batches_of(zone)[-1:]:
+        stranger.receive("edge-a1-control", batch)
     stream = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     assert stranger.state.winner(key) is None
     assert stranger.state.received(stream) == 1
@@ -152,14 +152,14 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
     assert tables[0] == tables[1] == tables[2]
 
 
-def test_pending_run_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
+def test_pending_batch_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     declaration = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
-    in_domain = [r for r in runs_of(region) if r.stream.domain == "edge-a1"]
+    in_domain = [r for r in batches_of(region) if r.stream.domain == "edge-a1"]
 
-    for run in in_domain:
-        stranger.receive("region-a-control", run)
+    for batch in in_domain:
+        stranger.receive("region-a-control", batch)
     assert stranger.state.streams[declaration].waiting_reason == "KEY_UNKNOWN"
     stranger.receive_from(root)
 
@@ -169,8 +169,10 @@ def test_pending_run_with_several_grants_is_applied_once(root: MemoryController,
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
-def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryController, region: MemoryController) -> None:
-    """One run under an unknown term: the first policy is applied, and the authority record blocks the second."""
+def test_batch_stops_at_a_blocked_event_and_resumes_from_there(
+    root: MemoryController, region: MemoryController
+) -> None:
+    """One batch under an unknown term: the first policy is applied, and the authority record blocks the second."""
 
     def renew(master: MemoryController, domain: str) -> None:
         record = authority_pb2.AuthorityRecord()
@@ -189,12 +191,12 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
     region.write_policy("edge-a1", "v1")
     renew(region, "edge-a1")
     region.write_policy("edge-a1", "v2")
-    runs = list(runs_of(region))[-3:]
-    joined = event_pb2.Run(
-        stream=runs[0].stream,
-        first_sequence=runs[0].first_sequence,
-        events=[event for run in runs for event in run.events],
-        signature=runs[-1].signature,
+    batches = list(batches_of(region))[-3:]
+    joined = event_pb2.EventBatch(
+        stream=batches[0].stream,
+        first_sequence=batches[0].first_sequence,
+        events=[event for batch in batches for event in batch.events],
+        signature=batches[-1].signature,
     )
 
     observer.receive(region.name, joined)
@@ -225,7 +227,7 @@ def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, re
     assert root.state.winner(POLICY) is not None
 
 
-def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
+def test_later_batches_of_a_quarantined_stream_are_kept_without_effect(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy(ROOT, "forbidden")
@@ -237,19 +239,19 @@ def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
     assert (bad.received, bad.applied, len(bad.waiting)) == (2, 0, 2)
 
 
-def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: MemoryController) -> None:
+def test_evidence_of_rejected_batches_is_limited(root: MemoryController, region: MemoryController) -> None:
     for number in range(MAX_EVIDENCE_PER_STREAM + 3):
         region.write_policy("region-a", f"v{number}")
-    for run in runs_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
-        forged = event_pb2.Run()
-        forged.CopyFrom(run)
+    for batch in batches_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
+        forged = event_pb2.EventBatch()
+        forged.CopyFrom(batch)
         forged.first_sequence = forged.signature.sequence = 1
         for _ in range(2):
-            assert root.submit(partial(receive, run=forged)) is ReceiveResult.QUARANTINED
+            assert root.submit(partial(receive, batch=forged)) is ReceiveResult.QUARANTINED
 
     kept = [q for commit in root.commits for q in commit.quarantined]
     assert len(kept) == MAX_EVIDENCE_PER_STREAM
-    assert len({q.run.signature.chain_hash for q in kept}) == len(kept)
+    assert len({q.batch.signature.chain_hash for q in kept}) == len(kept)
 
 
 # What it knows.
@@ -279,7 +281,7 @@ def test_subjects_are_listed_by_domain_and_kind(region: MemoryController) -> Non
     assert list(region.state.iter_subjects("region-b", "policies")) == []
 
 
-def test_commits_with_control_runs_are_found_by_offset(region: MemoryController) -> None:
+def test_commits_with_control_batches_are_found_by_offset(region: MemoryController) -> None:
     before = list(region.state.control_offsets)
     region.submit(lambda p: p.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
     region.write_policy("region-a", "v1")
@@ -314,7 +316,7 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
         return [write.body().version for _, write in controller.last_applied.superseded]
 
     region.write_policy("region-a", "in time")
-    early = runs_of(region)[-1]
+    early = batches_of(region)[-1]
     root.now_ms += 1000
     forced = authority_pb2.AuthorityRecord()
     forced.CopyFrom(root.state.authority.records["region-a"])
@@ -324,7 +326,7 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
     root.submit(lambda p: p.write("region-a", "domains/region-a", AUTHORITY, forced, principal="x"))
     region.now_ms += 2000
     region.write_policy("region-a", "late")
-    late = runs_of(region)[-1]
+    late = batches_of(region)[-1]
 
     root.receive(region.name, early)
     assert told(root) == []

@@ -1,4 +1,4 @@
-"""The paged stream index answers like a plain list of runs, wherever its pages are."""
+"""The paged stream index answers like a plain list of batches, wherever its pages are."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from federation.events.codec import BACKLOG_KINDS
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules import stream_index
 from federation.rules.packed_columns import pack_columns, unpack_columns
-from federation.rules.stream_index import RUNS_PER_PAGE, StreamIndex
+from federation.rules.stream_index import BATCHES_PER_PAGE, StreamIndex
 from federation.rules.streams import StreamState
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -29,7 +29,7 @@ STREAM = StreamId("zone", Origin("zone-control", "1"), Lane.STATE)
 MAX_TIME_MS = 20
 
 
-class Run(NamedTuple):
+class Batch(NamedTuple):
     sequence: int
     offset: int
     time_ms: int
@@ -49,51 +49,52 @@ class StoredStream:
         self.state = state.streams[STREAM] = StreamState(0, b"")
         self.store.follow(state)
 
-    def add(self, run: Run) -> None:
-        self.state.index.add(*run)
-        self.state.received = run.sequence
-        self.store.record_commit(AppliedCommit(run.offset, streams={STREAM}))
+    def add(self, batch: Batch) -> None:
+        self.state.index.add(*batch)
+        self.state.received = batch.sequence
+        self.store.record_commit(AppliedCommit(batch.offset, streams={STREAM}))
 
     def restart(self) -> None:
         self.store.store()
         self.state = self.store.restored(create_state()).streams[STREAM]
 
 
-def check_event_queries(index: StreamIndex, runs: list[Run]) -> None:
-    ends = [0, *(run.sequence for run in runs)]
+def check_event_queries(index: StreamIndex, batches: list[Batch]) -> None:
+    ends = [0, *(batch.sequence for batch in batches)]
     assert [index.last_sequence(number) for number in range(len(index))] == ends[1:]
     for sequence in range(ends[-1] + 2):
-        remaining = [run for run in runs if run.sequence >= sequence]
-        assert index.find_run(sequence) == len(runs) - len(remaining)
-        assert index.floor_run_end(sequence) == max(end for end in ends if end <= sequence)
+        remaining = [batch for batch in batches if batch.sequence >= sequence]
+        assert index.find_batch(sequence) == len(batches) - len(remaining)
+        assert index.floor_batch_end(sequence) == max(end for end in ends if end <= sequence)
         assert index.find_offset(sequence) == (remaining[0].offset if remaining else None)
         assert index.commit_time_ms(sequence) == (remaining[0].time_ms if remaining else None)
         assert not remaining or index.require_offset(sequence) == remaining[0].offset
         assert index.counts_after(sequence) == {
-            kind: sum(run.kinds.get(kind, 0) for run in runs if run.sequence > sequence) for kind in BACKLOG_KINDS
+            kind: sum(batch.kinds.get(kind, 0) for batch in batches if batch.sequence > sequence)
+            for kind in BACKLOG_KINDS
         }
-    last_in_commit = {run.offset: run.sequence for run in runs}
+    last_in_commit = {batch.offset: batch.sequence for batch in batches}
     for offset in range(max(last_in_commit, default=0) + 2):
         assert index.last_sequence_in_commit(offset) == last_in_commit.get(offset)
     with pytest.raises(IndexError):
         index.require_offset(ends[-1] + 1)
     with pytest.raises(IndexError):
-        index.last_sequence(len(runs))
+        index.last_sequence(len(batches))
 
 
-def check_time_queries(index: StreamIndex, runs: list[Run]) -> None:
+def check_time_queries(index: StreamIndex, batches: list[Batch]) -> None:
     for time_ms in range(-1, MAX_TIME_MS + 2):
-        leading_count = sum(takewhile(bool, (run.time_ms < time_ms for run in runs)))
-        assert index.last_before(time_ms) == (runs[leading_count - 1].sequence if leading_count else 0)
-        not_after = [run.sequence for run in runs if run.time_ms <= time_ms]
+        leading_count = sum(takewhile(bool, (batch.time_ms < time_ms for batch in batches)))
+        assert index.last_before(time_ms) == (batches[leading_count - 1].sequence if leading_count else 0)
+        not_after = [batch.sequence for batch in batches if batch.time_ms <= time_ms]
         assert index.first_after(time_ms) == max(not_after, default=0) + 1
-    capped = [min(run.timestamp, ms_to_hlc(run.time_ms + MAX_AHEAD_MS)) for run in runs]
-    highest = [max(capped[: number + 1]) for number in range(len(runs))]
+    capped = [min(batch.timestamp, ms_to_hlc(batch.time_ms + MAX_AHEAD_MS)) for batch in batches]
+    highest = [max(capped[: number + 1]) for number in range(len(batches))]
     for number, timestamp in enumerate(highest):
-        assert index.run_timestamp(number) == index.clamp_timestamp(number, timestamp + 1) == timestamp
+        assert index.batch_timestamp(number) == index.clamp_timestamp(number, timestamp + 1) == timestamp
         assert index.clamp_timestamp(number, 0) == max(capped[:number], default=0)
         for probe in (timestamp - 1, timestamp):
-            assert index.first_run_after(probe) == sum(value <= probe for value in highest)
+            assert index.first_batch_after(probe) == sum(value <= probe for value in highest)
 
 
 STEPS = st.tuples(
@@ -106,32 +107,32 @@ STEPS = st.tuples(
 
 
 @given(st.integers(1, 4), st.integers(0, 25).flatmap(lambda size: st.lists(STEPS, min_size=size, max_size=size)))
-def test_index_matches_a_list_of_runs(
-    runs_per_page: int, steps: list[tuple[dict[str, int], int, int, int, str]]
+def test_index_matches_a_list_of_batches(
+    batches_per_page: int, steps: list[tuple[dict[str, int], int, int, int, str]]
 ) -> None:
-    stream, runs, sequence, offset = StoredStream(), list[Run](), 0, 0
+    stream, batches, sequence, offset = StoredStream(), list[Batch](), 0, 0
     with (
-        mock.patch.object(stream_index, "RUNS_PER_PAGE", runs_per_page),
+        mock.patch.object(stream_index, "BATCHES_PER_PAGE", batches_per_page),
         mock.patch.object(checkpoint, "BOUNDS_PER_PART", 2),
         mock.patch.object(checkpoint_restore, "BOUNDS_PER_PART", 2),
     ):
         for kinds, offset_step, time_ms, writer_time_ms, action in steps:
             sequence, offset = sequence + sum(kinds.values()), offset + offset_step
-            runs.append(Run(sequence, offset, time_ms, kinds, ms_to_hlc(writer_time_ms + MAX_AHEAD_MS)))
-            stream.add(runs[-1])
+            batches.append(Batch(sequence, offset, time_ms, kinds, ms_to_hlc(writer_time_ms + MAX_AHEAD_MS)))
+            stream.add(batches[-1])
             if action == "checkpoint":
                 stream.store.store()
             elif action == "restart":
                 stream.restart()
-        check_event_queries(stream.state.index, runs)
-        check_time_queries(stream.state.index, runs)
+        check_event_queries(stream.state.index, batches)
+        check_time_queries(stream.state.index, batches)
 
 
 @pytest.fixture
 def old_stream() -> StoredStream:
     stream = StoredStream()
-    for number in range(1, 10 * RUNS_PER_PAGE + 1):
-        stream.add(Run(number, number, number, {}, number))
+    for number in range(1, 10 * BATCHES_PER_PAGE + 1):
+        stream.add(Batch(number, number, number, {}, number))
     stream.restart()
     return stream
 
@@ -140,9 +141,9 @@ def test_a_search_loads_only_the_page_with_the_answer(old_stream: StoredStream) 
     index, store = old_stream.state.index, old_stream.store
     assert index.commit_time_ms(len(index)) == len(index)
     assert store.loads == 0
-    for search in (index.find_offset, index.first_run_after, index.last_before, index.first_after):
+    for search in (index.find_offset, index.first_batch_after, index.last_before, index.first_after):
         store.loads = 0
-        search(5 * RUNS_PER_PAGE + 9)
+        search(5 * BATCHES_PER_PAGE + 9)
         assert store.loads in (1, 2)  # This store has no cache, so rereading the page counts too.
 
 

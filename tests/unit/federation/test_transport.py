@@ -47,8 +47,8 @@ def carry(sender: Transport, receiver: Transport, packets: int = 10_000) -> list
 
 def frame_of(kind: str, size: int, seed: int = 0) -> sync_pb2.Frame:
     data, frame = random.Random(seed).randbytes(size), sync_pb2.Frame()
-    if kind == "runs":
-        frame.runs.runs.add(events=[data])
+    if kind == "batches":
+        frame.batches.batches.add(events=[data])
     elif kind == "chunk":
         frame.chunk.data = data
     else:
@@ -56,7 +56,7 @@ def frame_of(kind: str, size: int, seed: int = 0) -> sync_pb2.Frame:
     return frame
 
 
-KINDS = ("runs", "chunk", "have_digests")
+KINDS = ("batches", "chunk", "have_digests")
 
 
 @given(st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 40_000), st.integers(0, 3))))
@@ -111,7 +111,7 @@ def test_highly_compressible_frame_is_padded_and_delivered() -> None:
 
 def test_the_goodbye_does_not_wait_for_the_window_or_for_a_backlog() -> None:
     sender, receiver = pair()
-    sender.put(frame_of("runs", 200_000), is_backlog=True)
+    sender.put(frame_of("batches", 200_000), is_backlog=True)
     packets = list(iter(lambda: sender.next_frame(0), None))
     last = [frame_of("have_digests", 50_000), sync_pb2.Frame(goodbye=sync_pb2.Goodbye())]
     for frame in last:

@@ -35,8 +35,8 @@ def reported_requests(at: MemoryController) -> set[str]:
     return {event.request_id for _, record in records for event in record.events} - {""}
 
 
-def send_last_run(sender: MemoryController, receiver: MemoryController) -> ReceiveResult:
-    return receiver.submit(lambda p: p.receive(sender.name, sender.commits[-1].runs[0]))
+def send_last_batch(sender: MemoryController, receiver: MemoryController) -> ReceiveResult:
+    return receiver.submit(lambda p: p.receive(sender.name, sender.commits[-1].batches[0]))
 
 
 def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
@@ -68,7 +68,7 @@ def test_all_batches_that_arrive_after_a_revocation_are_reported(tree: Tree) -> 
 
     for request_id in ("first", "second"):
         zone.write_policy("zone", "v1", request_id=request_id)
-        assert send_last_run(zone, region) is ReceiveResult.QUARANTINED
+        assert send_last_batch(zone, region) is ReceiveResult.QUARANTINED
 
     assert reported_requests(region) == {"first", "second"}
 
@@ -101,7 +101,7 @@ def test_a_deferred_revocation_may_overtake_the_events_that_its_author_has(tree:
     region.receive_from(zone)
     revoke_zone(region, is_recovering=True)
 
-    send_last_run(region, root)
+    send_last_batch(region, root)
     root.receive_from(region)
 
     assert list(root.state.iter_subjects("zone", "policies"))
@@ -124,16 +124,16 @@ def test_a_region_cannot_make_the_root_sign_a_revocation(tree: Tree) -> None:
 def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: Tree) -> None:
     root, region, zone = tree
     zone.write_policy("zone", "v1")
-    send_last_run(zone, root)
+    send_last_batch(zone, root)
     revoke_zone(region, is_recovering=True)
     revoke_zone(region, is_recovering=False)
     new_key = Ed25519Signer.generate()
     region.grant_key(zone.name, new_key.public_key)
-    assert send_last_run(zone, region) is ReceiveResult.QUARANTINED
+    assert send_last_batch(zone, region) is ReceiveResult.QUARANTINED
     root.receive_from(region)
     [deferred] = deferred_revocations.iter_due_targets(root.state, root.identity)
     root.submit(lambda p: deferred_revocations.write_target(p, deferred))
-    send_last_run(root, region)
+    send_last_batch(root, region)
     assert not any(deferred_revocations.iter_due_cuts(region.state, is_recovering=False))
 
     region.receive_from(root)
@@ -150,26 +150,26 @@ def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: 
 def test_a_child_cannot_backdate_the_arrival_of_its_events(tree: Tree) -> None:
     root, region, _ = tree
     region.write_policy("region", "v1")
-    [run] = region.commits[-1].runs
-    run.arrivals.add(last_sequence=1, time_ms=1)
+    [batch] = region.commits[-1].batches
+    batch.arrivals.add(last_sequence=1, time_ms=1)
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, region.name, "region")
 
-    assert root.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.ACCEPTED
-    assert not root.commits[-1].runs[0].arrivals
+    assert root.submit(lambda p: receive_on_link(p, scope, batch)) is ReceiveResult.ACCEPTED
+    assert not root.commits[-1].batches[0].arrivals
 
 
 @pytest.mark.parametrize("child", ["zone", "keyless"])
-def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, child: str) -> None:
+def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_batch(tree: Tree, child: str) -> None:
     root, region, _ = tree
     root.write_policy(ROOT, "v1")
-    [run] = root.commits[-1].runs
+    [batch] = root.commits[-1].batches
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child)
 
-    run.signature.key_id = Ed25519Signer.generate().key_id
-    assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.KEY_AWAITED
+    batch.signature.key_id = Ed25519Signer.generate().key_id
+    assert region.submit(lambda p: receive_on_link(p, scope, batch)) is ReceiveResult.KEY_AWAITED
 
-    run.signature.key_id = root.signer.key_id
-    assert region.submit(lambda p: receive_on_link(p, scope, run)) is ReceiveResult.ACCEPTED
+    batch.signature.key_id = root.signer.key_id
+    assert region.submit(lambda p: receive_on_link(p, scope, batch)) is ReceiveResult.ACCEPTED
 
 
 @pytest.mark.parametrize("forgery", ["signature", "events"])
@@ -179,13 +179,13 @@ def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> N
     zone.write_policy("zone", "v1", request_id="honest")
     if forgery == "signature":
         zone.write_policy("zone", "v2", request_id="forged")
-        sender, [run] = zone, zone.commits[-1].runs
-        run.signature.value = bytes(64)
+        sender, [batch] = zone, zone.commits[-1].batches
+        batch.signature.value = bytes(64)
     else:
-        sender, [run] = region, zone.commits[-1].runs
-        run.events[:] = [event.replace(b"honest", b"forged") for event in run.events]
+        sender, [batch] = region, zone.commits[-1].batches
+        batch.events[:] = [event.replace(b"honest", b"forged") for event in batch.events]
 
-    assert root.submit(lambda p: p.receive(sender.name, run)) is ReceiveResult.QUARANTINED
+    assert root.submit(lambda p: p.receive(sender.name, batch)) is ReceiveResult.QUARANTINED
 
     assert not reported_requests(root)
 
@@ -196,6 +196,6 @@ def test_a_report_says_when_late_batches_are_no_longer_stored(tree: Tree) -> Non
 
     for count in range(1, MAX_EVIDENCE_PER_STREAM + 1):
         zone.write_policy("zone", "v1")
-        send_last_run(zone, region)
+        send_last_batch(zone, region)
         [(_, record)] = iter_pending_drop_records(region.state, "region")
         assert record.late_batch_limit_reached == (count == MAX_EVIDENCE_PER_STREAM)

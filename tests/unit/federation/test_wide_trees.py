@@ -11,7 +11,7 @@ from federation.events.identifiers import StreamId
 from federation.rules.authority import AuthorityTable
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.link_scope import LinkScope
-from federation.sync.outbox import SPARSE_COMMITS_PER_RUN, Outbox
+from federation.sync.outbox import SPARSE_COMMITS_PER_BATCH, Outbox
 from federation.sync.settings import PeerRole
 from souverix.v1.authority_pb2 import AuthorityRecord
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -50,11 +50,11 @@ class Link:
             self.outbox.add_commits(request, [self.root.commits[request.first_offset]])
 
     def send(self) -> None:
-        while (runs_frame := self.outbox.next_frame(0)) is not None:
-            for run in runs_frame.frame.runs.runs:
-                stream = stream_from_message(run.stream)
-                assert run.first_sequence == self.delivered.get(stream, 0) + 1
-                self.delivered[stream] = run.signature.sequence
+        while (batches_frame := self.outbox.next_frame(0)) is not None:
+            for batch in batches_frame.frame.batches.batches:
+                stream = stream_from_message(batch.stream)
+                assert batch.first_sequence == self.delivered.get(stream, 0) + 1
+                self.delivered[stream] = batch.signature.sequence
 
     def drain(self) -> None:
         while not self.outbox.is_drained:
@@ -78,7 +78,7 @@ def test_outbox_sends_the_same_events_as_a_full_scan(steps: list[tuple[str, str]
         elif action == "policy":
             root.write_policy(domain, "v1")
         elif action == "sibling burst":
-            for _ in range(3 * SPARSE_COMMITS_PER_RUN):
+            for _ in range(3 * SPARSE_COMMITS_PER_BATCH):
                 write_node(root, "b")
         elif action == "acknowledge":
             for stream, sequence in link.delivered.items():
@@ -102,7 +102,7 @@ def test_commits_of_siblings_are_not_read() -> None:
     for domain in (ROOT, "a"):
         needed_offsets.append(root.state.next_offset)
         root.write_policy(domain, "v1")
-        for _ in range(2 * SPARSE_COMMITS_PER_RUN):
+        for _ in range(2 * SPARSE_COMMITS_PER_BATCH):
             root.write_policy("b", "v1")
 
     link.drain()

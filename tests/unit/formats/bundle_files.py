@@ -1,4 +1,4 @@
-"""Bundles for the tests of the file format: real runs of a controller in memory, with real keys."""
+"""Bundles for the tests of the file format: real batches of a controller in memory, with real keys."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class Export:
         self.keys = KnownKeys(self.region.name, self.region.signer)
 
     @property
-    def runs(self) -> list[event_pb2.Run]:
-        return [run for commit in self.region.commits for run in commit.runs]
+    def batches(self) -> list[event_pb2.EventBatch]:
+        return [batch for commit in self.region.commits for batch in commit.batches]
 
     def head(self) -> bundle_pb2.Manifest:
         manifest = bundle_pb2.Manifest(
@@ -63,22 +63,22 @@ class Export:
     def written(self, recipient: X25519PrivateKey | None = None, volume_bytes: int | None = None) -> list[Path]:
         public = None if recipient is None else recipient.public_key().public_bytes_raw()
         writer = BundleWriter(self.directory, self.head(), self.region.signer, volume_bytes, public)
-        for run in self.runs:
-            writer.put_run(run)
+        for batch in self.batches:
+            writer.put_batch(batch)
         return writer.finish()
 
-    def read(self, data: bytes, private: X25519PrivateKey | None = None) -> list[event_pb2.Run]:
-        """Reads all runs of a file. Raises `InvalidBundle`."""
-        return list(runs_of(BundleReader(io.BytesIO(data), self.keys), private))
+    def read(self, data: bytes, private: X25519PrivateKey | None = None) -> list[event_pb2.EventBatch]:
+        """Reads all batches of a file. Raises `InvalidBundle`."""
+        return list(batches_of(BundleReader(io.BytesIO(data), self.keys), private))
 
     def signed_again(self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None) -> bytes:
         """Returns the file with another manifest, signed by the exporter unless `signer` is given."""
         return with_manifest(data, manifest, signer or self.region.signer)
 
 
-def runs_of(reader: BundleReader, private: X25519PrivateKey | None = None) -> Iterator[event_pb2.Run]:
+def batches_of(reader: BundleReader, private: X25519PrivateKey | None = None) -> Iterator[event_pb2.EventBatch]:
     for content in reader.contents(private):
-        yield from content.runs
+        yield from content.batches
 
 
 def with_manifest(data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer) -> bytes:

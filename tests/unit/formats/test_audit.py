@@ -59,23 +59,23 @@ class Tree:
     def root_key(self) -> bytes:
         return self.root.root_signer.public_key
 
-    def runs(self) -> list[event_pb2.Run]:
+    def batches(self) -> list[event_pb2.EventBatch]:
         """What an export by the root holds, in its order of effect."""
         return [
-            run
+            batch
             for commit in self.root.commits
-            for run in commit.runs
-            if AUDITOR_PEER.scope.is_sent(stream_from_message(run.stream))
+            for batch in commit.batches
+            if AUDITOR_PEER.scope.is_sent(stream_from_message(batch.stream))
         ]
 
     def export(
         self,
-        runs: Iterable[event_pb2.Run] | None = None,
+        batches: Iterable[event_pb2.EventBatch] | None = None,
         by: MemoryController | None = None,
         audience: str = AUDITORS,
         chain: Sequence[signing_key_pb2.RootKeyRotation] | None = None,
     ) -> bytes:
-        """A file as a controller writes it; of other runs than its own, as one in hostile hands would."""
+        """A file as a controller writes it; of other batches than its own, as one in hostile hands would."""
         by = by or self.root
         head = bundle_pb2.Manifest(
             set_id="0" * 32,
@@ -87,8 +87,8 @@ class Tree:
         head.create_time.FromMilliseconds(START_MS)
         head.expire_time.FromMilliseconds(START_MS + 1)
         writer = BundleWriter(self.directory, head, by.signer)
-        for run in self.runs() if runs is None else runs:
-            writer.put_run(run)
+        for batch in self.batches() if batches is None else batches:
+            writer.put_batch(batch)
         [path] = writer.finish()
         data = path.read_bytes()
         path.unlink()
@@ -112,8 +112,8 @@ def stream_in(report: AuditReport, stream: StreamId) -> StreamReport:
     return next(each for each in report.streams if each.stream == stream)
 
 
-def is_of(run: event_pb2.Run, stream: StreamId) -> bool:
-    return stream_from_message(run.stream) == stream
+def is_of(batch: event_pb2.EventBatch, stream: StreamId) -> bool:
+    return stream_from_message(batch.stream) == stream
 
 
 def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) -> None:
@@ -130,8 +130,8 @@ def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) ->
 def test_domains_without_an_audit_stream_are_listed(tree: Tree) -> None:
     tree.region.declare("edge-a2", REGION)
     tree.settle()
-    runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
-    report = tree.verified(tree.export(runs))
+    batches = [batch for batch in tree.batches() if not is_of(batch, ZONE_AUDIT)]
+    report = tree.verified(tree.export(batches))
     assert report.uncovered == [ZONE, "edge-a2"]
 
 
@@ -234,10 +234,10 @@ def test_truncation_and_appended_data_are_detected(tree: Tree) -> None:
 
 
 def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
-    runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
+    batches = [batch for batch in tree.batches() if not is_of(batch, ZONE_AUDIT)]
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
-    assert tree.refusal(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
-    less = tree.export(runs)
+    assert tree.refusal(tree.export(batches, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
+    less = tree.export(batches)
     said = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
         manifest=said, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(said))
@@ -255,12 +255,12 @@ def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
 # The exporter itself is in hostile hands: it signs what it likes.
 
 
-def signed_again(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:
-    """A first run with a chain hash that fits, and a signature by a key of choice."""
-    stream = stream_from_message(run.stream)
-    chain_hash = extend_chain(chain_start(stream), run.events)
-    signed = event_pb2.Run(stream=run.stream, first_sequence=1, events=run.events)
-    signed.signature.CopyFrom(sign_chain(by, stream, len(run.events), chain_hash))
+def signed_again(batch: event_pb2.EventBatch, by: Ed25519Signer) -> event_pb2.EventBatch:
+    """A first batch with a chain hash that fits, and a signature by a key of choice."""
+    stream = stream_from_message(batch.stream)
+    chain_hash = extend_chain(chain_start(stream), batch.events)
+    signed = event_pb2.EventBatch(stream=batch.stream, first_sequence=1, events=batch.events)
+    signed.signature.CopyFrom(sign_chain(by, stream, len(batch.events), chain_hash))
     return signed
 
 
@@ -270,41 +270,41 @@ def changed_event(raw: bytes) -> bytes:
     return event.SerializeToString()
 
 
-def forged_entry(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
+def forged_entry(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
     """The zone's first entry names another, signed by the exporter under the zone's key id."""
-    first = next(run for run in runs if is_of(run, ZONE_AUDIT))
-    other = event_pb2.Run(stream=first.stream, first_sequence=1, events=[changed_event(first.events[0])])
+    first = next(batch for batch in batches if is_of(batch, ZONE_AUDIT))
+    other = event_pb2.EventBatch(stream=first.stream, first_sequence=1, events=[changed_event(first.events[0])])
     forged = signed_again(other, tree.root.signer)
     forged.signature.key_id = tree.zone.signer.key_id
-    return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
+    return [batch for batch in batches if not is_of(batch, ZONE_AUDIT)] + [forged]
 
 
-def entry_by_a_key_of_its_own(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
-    first = next(run for run in runs if is_of(run, ZONE_AUDIT))
+def entry_by_a_key_of_its_own(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
+    first = next(batch for batch in batches if is_of(batch, ZONE_AUDIT))
     forged = signed_again(
-        event_pb2.Run(stream=first.stream, first_sequence=1, events=first.events), Ed25519Signer.generate()
+        event_pb2.EventBatch(stream=first.stream, first_sequence=1, events=first.events), Ed25519Signer.generate()
     )
-    return [run for run in runs if not is_of(run, ZONE_AUDIT)] + [forged]
+    return [batch for batch in batches if not is_of(batch, ZONE_AUDIT)] + [forged]
 
 
-def beginning_cut_off(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
-    first = next(run for run in runs if is_of(run, ZONE_AUDIT))
-    return [run for run in runs if run is not first]
+def beginning_cut_off(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
+    first = next(batch for batch in batches if is_of(batch, ZONE_AUDIT))
+    return [batch for batch in batches if batch is not first]
 
 
-def grants_left_out(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
+def grants_left_out(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
     control = {int(Lane.CONTROL)}
-    return [run for run in runs if not (run.stream.lane in control and run.stream.domain == ZONE)]
+    return [batch for batch in batches if not (batch.stream.lane in control and batch.stream.domain == ZONE)]
 
 
-def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
+def carried_over(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
     """The region's entries, said to be the zone's."""
-    kept = [run for run in runs if not is_of(run, ZONE_AUDIT)]
+    kept = [batch for batch in batches if not is_of(batch, ZONE_AUDIT)]
     region = StreamId(REGION, Origin("region-a-control", "1"), Lane.AUDIT)
     moved = []
-    for run in runs:
-        if is_of(run, region):
-            copy = event_pb2.Run.FromString(run.SerializeToString())
+    for batch in batches:
+        if is_of(batch, region):
+            copy = event_pb2.EventBatch.FromString(batch.SerializeToString())
             copy.stream.domain, copy.stream.controller = ZONE, "edge-a1-control"
             moved.append(copy)
     return kept + moved
@@ -321,9 +321,12 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
     ],
 )
 def test_compromised_exporter_can_withhold_but_not_forge_entries(
-    tree: Tree, forge: Callable[[Tree, list[event_pb2.Run]], list[event_pb2.Run]], status: ProofStatus, reason: str
+    tree: Tree,
+    forge: Callable[[Tree, list[event_pb2.EventBatch]], list[event_pb2.EventBatch]],
+    status: ProofStatus,
+    reason: str,
 ) -> None:
-    report = tree.verified(tree.export(forge(tree, tree.runs())))
+    report = tree.verified(tree.export(forge(tree, tree.batches())))
     found = stream_in(report, ZONE_AUDIT)
     assert (found.status, found.reason, found.verified_events) == (status, reason, 0)
     assert report.first_failure is found
@@ -331,14 +334,14 @@ def test_compromised_exporter_can_withhold_but_not_forge_entries(
     assert all(each.status is ProofStatus.VERIFIED for each in others)
 
 
-def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
+def with_batches_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
     """An export whose one segment was written anew by the exporter; `change` gets the places of the zone's entries."""
     data = tree.export()
     manifest = manifest_of(data)
     [segment] = manifest.segments
     plain = zstandard.ZstdDecompressor().decompress(segments_of(data))
     content = bundle_pb2.Content.FromString(plain)
-    change([n for n, run in enumerate(content.runs) if is_of(run, ZONE_AUDIT)], content.runs)
+    change([n for n, batch in enumerate(content.batches) if is_of(batch, ZONE_AUDIT)], content.batches)
     plain = content.SerializeToString()
     stored = zstandard.ZstdCompressor().compress(plain)
     segment.size, segment.content_size = len(stored), len(plain)
@@ -350,28 +353,28 @@ def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> b
     return header(len(signed)) + signed + stored
 
 
-def test_reordered_runs_are_rejected(tree: Tree) -> None:
-    def swap(places: list[int], runs: Any) -> None:
-        one = event_pb2.Run.FromString(runs[places[0]].SerializeToString())
-        runs[places[0]].CopyFrom(runs[places[1]])
-        runs[places[1]].CopyFrom(one)
+def test_reordered_batches_are_rejected(tree: Tree) -> None:
+    def swap(places: list[int], batches: Any) -> None:
+        one = event_pb2.EventBatch.FromString(batches[places[0]].SerializeToString())
+        batches[places[0]].CopyFrom(batches[places[1]])
+        batches[places[1]].CopyFrom(one)
 
-    assert tree.refusal(with_runs_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.refusal(with_batches_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_gap_in_entries_is_rejected(tree: Tree) -> None:
-    def leave_out(places: list[int], runs: Any) -> None:
-        del runs[places[1]]
+    def leave_out(places: list[int], batches: Any) -> None:
+        del batches[places[1]]
 
-    assert tree.refusal(with_runs_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.refusal(with_batches_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     """By its own good key, for a stream out of its reach."""
     stream = StreamId(REGION, Origin("edge-a1-control", "1"), Lane.AUDIT)
-    raw: Any = next(run for run in tree.runs() if is_of(run, ZONE_AUDIT)).events[0]
-    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=[raw])
-    forged = signed_again(run, tree.zone.signer)
-    report = tree.verified(tree.export([*tree.runs(), forged]))
+    raw: Any = next(batch for batch in tree.batches() if is_of(batch, ZONE_AUDIT)).events[0]
+    batch = event_pb2.EventBatch(stream=stream_to_message(stream), first_sequence=1, events=[raw])
+    forged = signed_again(batch, tree.zone.signer)
+    report = tree.verified(tree.export([*tree.batches(), forged]))
     found = stream_in(report, stream)
     assert (found.status, found.reason) == (ProofStatus.BROKEN, "OUT_OF_SCOPE")

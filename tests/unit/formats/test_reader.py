@@ -82,7 +82,7 @@ def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export
     chain = [sign_rotation([], bytes(32), roots[0], roots[1])]
     chain.append(sign_rotation(chain, bytes(32), roots[1], roots[2]))
     manifest.root_chain.extend(chain)
-    assert export.read(export.signed_again(data, manifest)) == export.runs
+    assert export.read(export.signed_again(data, manifest)) == export.batches
     cut = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
     del cut.root_chain[0]
     forged = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
@@ -160,7 +160,7 @@ def test_duplicate_or_reversed_range_is_rejected(export: Export, data: bytes) ->
     assert reason_of(export, export.signed_again(data, backwards)) is BundleErrorReason.MALFORMED
 
 
-def test_runs_outside_the_declared_ranges_are_rejected(export: Export, data: bytes) -> None:
+def test_batches_outside_the_declared_ranges_are_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
@@ -180,15 +180,15 @@ def test_head_mismatch_is_rejected(export: Export, data: bytes) -> None:
 
 def test_an_event_changed_by_the_exporter_breaks_the_chain(export: Export, data: bytes) -> None:
     def change(content: bundle_pb2.Content) -> None:
-        run = next(run for run in content.runs if run.first_sequence > 1)
-        run.events[0] = run.events[0] + b"\x30\x01"
+        batch = next(batch for batch in content.batches if batch.first_sequence > 1)
+        batch.events[0] = batch.events[0] + b"\x30\x01"
 
     assert reason_of(export, with_content(export, data, change)) is BundleErrorReason.CHAIN_BROKEN
 
 
-def test_run_omitted_by_the_exporter_is_detected(export: Export, data: bytes) -> None:
+def test_batch_omitted_by_the_exporter_is_detected(export: Export, data: bytes) -> None:
     def change(content: bundle_pb2.Content) -> None:
-        del content.runs[-2]
+        del content.batches[-2]
 
     assert reason_of(export, with_content(export, data, change)) is BundleErrorReason.MANIFEST_MISMATCH
 

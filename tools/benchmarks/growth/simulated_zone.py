@@ -33,8 +33,8 @@ from federation.sync.outbox import ReadLog
 from federation.sync.pacing import is_routine_upstream
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.writes.batch_verification import BatchVerifier
 from federation.writes.proposal import Proposal
-from federation.writes.run_verification import RunVerifier
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.internal.v1 import event_pb2, sync_pb2, sync_pb2_grpc
 from souverix.trust.certificates import fingerprint
@@ -205,11 +205,11 @@ class SimulatedZone:
                 self._may_have_frames.set()
 
     def _ingest(self, effect: Ingest) -> None:
-        proposal, verifier = self._propose(), RunVerifier(self._state)
-        for verified in [verifier.verify_run(run) for run in effect.runs]:
-            receive_on_link(proposal, self._session.scope, verified.run, verified)
+        proposal, verifier = self._propose(), BatchVerifier(self._state)
+        for verified in [verifier.verify_batch(batch) for batch in effect.batches]:
+            receive_on_link(proposal, self._session.scope, verified.batch, verified)
         self._commit(proposal)
-        streams = [stream_from_message(run.stream) for run in effect.runs]
+        streams = [stream_from_message(batch.stream) for batch in effect.batches]
         self._execute(self._session.on_ingested(streams, effect.size, monotonic_ms()))
 
     def _propose(self) -> Proposal:

@@ -130,10 +130,10 @@ async def find_entry(replica: Replica, stream: StreamId, sequence: int) -> LogEn
 
 
 def _iter_entries(state: FederationState, commit: event_pb2.Commit) -> Iterator[LogEntry]:
-    for run, dropped_by in state.validity.truncations.runs(commit):
-        location = commit.offset, commit.time_ms, stream_from_message(run.stream)
-        sequence, is_truncated = run.first_sequence, dropped_by is not None
-        for are_pruned, events in groupby(run.events, is_pruned):
+    for batch, dropped_by in state.validity.truncations.batches(commit):
+        location = commit.offset, commit.time_ms, stream_from_message(batch.stream)
+        sequence, is_truncated = batch.first_sequence, dropped_by is not None
+        for are_pruned, events in groupby(batch.events, is_pruned):
             if are_pruned:
                 pruned_count = len(list(events))
                 yield LogEntry(*location, sequence, PRUNED_EVENT, pruned_count, is_truncated)

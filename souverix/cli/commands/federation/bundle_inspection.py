@@ -149,7 +149,7 @@ def verify(session: Session, files: Sequence[Path], exporter_key: bytes, key_fil
             try:
                 reader = open_with_key(file, exporter_key)
                 for content in reader.contents(private_key):
-                    event_count += sum(len(run.events) for run in content.runs)
+                    event_count += sum(len(batch.events) for batch in content.batches)
             except InvalidBundle as error:
                 raise to_integrity_error(path, error) from error
         session.output.line(f"{path}: valid, {format_count(event_count, 'event')}")

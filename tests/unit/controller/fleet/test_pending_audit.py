@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from controller.fleet.pending_audit import MAX_GROUPS, RUN_QUARANTINED, PendingAudit
+from controller.fleet.pending_audit import BATCH_QUARANTINED, MAX_GROUPS, PendingAudit
 from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -27,7 +27,7 @@ def test_events_are_pending_until_the_local_audit_entry_is_applied() -> None:
     records = PendingAudit(state)
     records.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "BATCH_SIGNATURE_INVALID")] * 3))
     [record] = records.records(10)
-    assert (record.suppressed_count, record.action) == (3, RUN_QUARANTINED)
+    assert (record.suppressed_count, record.action) == (3, BATCH_QUARANTINED)
 
     records.record_commit(AppliedCommit(2, audits=[audit_item("someone-else", record)]))
     assert records.records(10) == [record]

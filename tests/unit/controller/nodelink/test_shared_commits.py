@@ -31,8 +31,8 @@ async def logged(controller: Controller) -> Logged:
     return [
         (commit.offset, event_pb2.Event.FromString(raw))
         for commit in await controller.replica.read_commits(0, 1 << 30)
-        for run in commit.runs
-        for raw in run.events
+        for batch in commit.batches
+        for raw in batch.events
     ]
 
 

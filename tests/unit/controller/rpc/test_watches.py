@@ -242,7 +242,7 @@ def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.submit(lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
 
-    root.receive(zone.name, zone.commits[-1].runs[0])
+    root.receive(zone.name, zone.commits[-1].batches[0])
     waits_at = root.commits[-1].offset
     root.declare("region-b", "global")
 

@@ -117,7 +117,7 @@ async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tr
     await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
 
 
-async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
+async def test_the_batch_size_of_a_child_limits_its_batches(tree: Tree) -> None:
     top = tree.add("global")
     tree.add("zone", "global")
     child = DomainDownstreamSection(domain="zone", batch_size=12)
@@ -128,5 +128,5 @@ async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
         await top.create_policy("global", f"p{number}")
     played = PlayedChild(top, "zone-control", "zone")
     await played.begin()
-    sizes = [len(run.events) for run in (await played.receive("runs")).runs]
+    sizes = [len(batch.events) for batch in (await played.receive("batches")).batches]
     assert max(sizes) == 12

@@ -76,8 +76,8 @@ async def test_parent_cannot_request_individual_runs_of_restricted_observations(
     zone, top = pair["zone"], pair["global"]
     await keep(pair, OBSERVATIONS)
     stream = await observe(zone, "n1", b"secret")
-    question = sync_pb2.ShowRun(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
-    top.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
+    question = sync_pb2.ShowBatch(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
+    top.links.children[zone.name].send(sync_pb2.Frame(show_batch=question))
     await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
     assert top.replica.state.received(stream) == 0
 

@@ -64,15 +64,15 @@ async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None
     offset, seen = 0, dict.fromkeys(mine, 0)
     while commits := await top.replica.read_commits(offset, 1 << 20):
         for commit in commits:
-            for run in commit.runs:
+            for batch in commit.batches:
                 for stream in mine:
                     if (
-                        run.stream.controller == "zone-control"
-                        and run.stream.lane == int(stream.lane)
-                        and run.stream.domain == stream.domain
+                        batch.stream.controller == "zone-control"
+                        and batch.stream.lane == int(stream.lane)
+                        and batch.stream.domain == stream.domain
                     ):
-                        assert run.first_sequence == seen[stream] + 1
-                        seen[stream] = run.signature.sequence
+                        assert batch.first_sequence == seen[stream] + 1
+                        seen[stream] = batch.signature.sequence
         offset += len(commits)
     assert seen == {stream: held[stream] for stream in mine}
     await tree.stop()
@@ -153,16 +153,16 @@ async def test_malformed_frame_closes_only_the_session(pair: Tree) -> None:
     await until(lambda: top.knows("zone", "unharmed"), "the other session goes on")
 
 
-async def test_empty_runs_frame_closes_the_session(childless: Tree) -> None:
+async def test_empty_batches_frame_closes_the_session(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
-    await child.send(runs=sync_pb2.Runs())
+    await child.send(batches=sync_pb2.EventBatches())
     goodbye = await child.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
     assert "empty event frame" in goodbye.message
 
 
-async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> None:
+async def test_quarantined_batch_blocks_only_its_own_stream(childless: Tree) -> None:
     top = childless["global"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
@@ -170,16 +170,16 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> No
     bad = StreamId("zone", Origin("forger", "1"), Lane.STATE)
     good = StreamId("zone", Origin("honest", "1"), Lane.STATE)
 
-    def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.Run:
+    def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.EventBatch:
         signature = event_pb2.BatchSignature(sequence=sequence, chain_hash=chain_hash, key_id="none")
-        return event_pb2.Run(
+        return event_pb2.EventBatch(
             stream=stream_to_message(stream), first_sequence=sequence, events=[b""], signature=signature
         )
 
-    await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
-    await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[run(bad, 1, b"forged")]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[run(bad, 2, b"what follows")]))
     hash_ = extend_chain(top.replica.state.chain_hash(good), [b""])
-    await child.send(runs=sync_pb2.Runs(runs=[run(good, 1, hash_)]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[run(good, 1, hash_)]))
     await until(lambda: top.replica.state.received(good) == 1, "the other stream's event")
     assert top.links.children["zone-control"] is held
     assert held.closed is None
@@ -217,8 +217,8 @@ async def test_gap_closes_the_session_so_that_positions_are_compared_again(child
     await child.begin()
     stream = stream_to_message(StreamId("zone", Origin("hasty", "1"), Lane.STATE))
     signature = event_pb2.BatchSignature(sequence=5, chain_hash=b"x", key_id="none")
-    run = event_pb2.Run(stream=stream, first_sequence=5, events=[b""], signature=signature)
-    await child.send(runs=sync_pb2.Runs(runs=[run]))
+    batch = event_pb2.EventBatch(stream=stream, first_sequence=5, events=[b""], signature=signature)
+    await child.send(batches=sync_pb2.EventBatches(batches=[batch]))
     assert "gap in the received events" in (await child.receive("goodbye")).message
     assert await child.ended()
 

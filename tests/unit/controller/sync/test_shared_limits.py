@@ -48,8 +48,8 @@ async def flood(parent: Controller, domain: str, frames: list[sync_pb2.Frame]) -
 def build_pruned_frame(domain: str) -> sync_pb2.Frame:
     """Returns a frame with one pruned event, which costs no flow-control credit."""
     stream = stream_to_message(StreamId(domain, Origin(f"{domain}-control", "1"), Lane.TELEMETRY))
-    run = {"stream": stream, "first_sequence": 1, "events": [b""], "signature": {"sequence": 1}}
-    return sync_pb2.Frame(runs={"runs": [run]})
+    batch = {"stream": stream, "first_sequence": 1, "events": [b""], "signature": {"sequence": 1}}
+    return sync_pb2.Frame(batches={"batches": [batch]})
 
 
 async def test_children_share_the_journal_slots_and_return_them(tree: Tree) -> None:
@@ -121,12 +121,12 @@ async def test_fork_searches_of_one_child_are_serialized_and_limited(pair: Tree)
 
     with stalled(root.replica, "read_commits") as read:
         for _ in range(MAX_CONCURRENT_READS):
-            uplink.send(sync_pb2.Frame(show_run={"after": {"stream": stream, "sequence": 1}}))
+            uplink.send(sync_pb2.Frame(show_batch={"after": {"stream": stream, "sequence": 1}}))
         await root.idle()
         assert read.call_count == 1
         assert not uplink.closed
 
         for _ in range(MAX_OPEN_SEARCHES):
-            uplink.send(sync_pb2.Frame(show_run={"after": {"stream": stream, "sequence": 1}}))
+            uplink.send(sync_pb2.Frame(show_batch={"after": {"stream": stream, "sequence": 1}}))
         await root.idle()
         assert "too many concurrent fork searches" in str(uplink.closed)

@@ -73,13 +73,13 @@ def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
 
 
 def test_outcome_is_recorded_once_if_a_commit_has_several_delivery_steps() -> None:
-    """After an outage, the runs of several commits of a zone arrive in one commit."""
+    """After an outage, the batches of several commits of a zone arrive in one commit."""
     root, telemetry = root_controller(), RecordingTelemetry()
     zone = controller_below(root, "zone-control", "zone")
     known = len(zone.commits)
     for state in ("DISPATCHED", "SUCCEEDED"):
         deliver(zone, "zone", state, new_trace(), "global-control")
-    runs = [run for commit in zone.commits[known:] for run in commit.runs]
-    root.submit(lambda p: [p.receive(zone.name, run) for run in runs])
+    batches = [batch for commit in zone.commits[known:] for batch in commit.batches]
+    root.submit(lambda p: [p.receive(zone.name, batch) for batch in batches])
     tell(root, telemetry)
     assert [span.name for span in telemetry.spans] == ["command.outcome"]

@@ -33,7 +33,7 @@ def test_values_have_realistic_sizes() -> None:
 def test_half_of_a_zones_events_are_committed_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zone_log, "SECTION_EVENTS", 10)
     zone = controller_below(root_controller(), "edge-zone-a1-control", "edge-zone-a1")
-    events = [sum(len(run.events) for run in commit.runs) for commit in commits_of(zone, 40)]
+    events = [sum(len(batch.events) for batch in commit.batches) for commit in commits_of(zone, 40)]
     assert events == [*([1] * 10), 10, *([1] * 10), 10]
 
 
@@ -42,8 +42,8 @@ def test_generated_zone_log_verifies_on_another_controller() -> None:
     zone = controller_below(root, "edge-zone-a1-control", "edge-zone-a1")
     root.now_ms = time.time_ns() // 1_000_000
     for commit in commits_of(zone, 40):
-        for run in commit.runs:
-            root.receive(zone.name, run)
+        for batch in commit.batches:
+            root.receive(zone.name, batch)
     for stream, held in zone.state.streams.items():
         if stream.origin == zone.identity.origin:
             assert root.state.streams[stream].applied == held.received

@@ -14,7 +14,7 @@ from federation.events import chain
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Aspect, StreamId
-from federation.rules.streams import ReceivedRun, get_own_stream
+from federation.rules.streams import ReceivedBatch, get_own_stream
 from federation.state.applied import AppliedCommit
 from federation.sync.effects import Deliver, Effect, Ingest, Send
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -71,46 +71,46 @@ class BulkZone(SimulatedZone):
     def _write_events(self, nodes: Mapping[int, Mapping[Aspect, event_pb2.Event]]) -> None:
         now_ms, origin = wall_ms(), self._identity.origin
         term = self._state.authority.get_term(self.domain)
-        runs: dict[StreamId, list[bytes]] = {}
+        batches: dict[StreamId, list[bytes]] = {}
         for number, events in nodes.items():
             node, index = records.NODE_ID_FORMAT % number, self._numbers.index(number)
             header = event_pb2.Event(subject=f"nodes/{node}", principal=f"node:{node}", term=term)
             for aspect, event in events.items():
                 stream = get_own_stream(self.domain, origin, aspect)
-                run = runs.setdefault(stream, [])
+                batch = batches.setdefault(stream, [])
                 event.MergeFrom(header)
                 event.hlc = self._clock.tick(now_ms)
                 if aspect == ACTUAL_STATE:
                     event.own_seen = self._report_sequences[index]
-                    self._report_sequences[index] = self._state.received(stream) + len(run) + 1
-                run.append(event.SerializeToString())
+                    self._report_sequences[index] = self._state.received(stream) + len(batch) + 1
+                batch.append(event.SerializeToString())
         commit = event_pb2.Commit(
             offset=self._state.next_offset,
             time_ms=now_ms,
             clock=self._clock.read(now_ms),
-            runs=[self._sign(stream, runs[stream]) for stream in sorted(runs)],
+            batches=[self._sign(stream, batches[stream]) for stream in sorted(batches)],
         )
         self._apply_signed(commit)
         self._append_to_log(commit)
         self._execute(self._session.on_commit(monotonic_ms(), tree_changed=False, is_routine=False))
 
-    def _sign(self, stream: StreamId, events: list[bytes]) -> event_pb2.Run:
+    def _sign(self, stream: StreamId, events: list[bytes]) -> event_pb2.EventBatch:
         received = self._state.received(stream)
         chain_hash = chain.extend_chain(self._state.chain_hash(stream), events)
         signature = chain.sign_chain(self._signer, stream, received + len(events), chain_hash)
-        return event_pb2.Run(
+        return event_pb2.EventBatch(
             stream=stream_to_message(stream), first_sequence=received + 1, events=events, signature=signature
         )
 
     def _apply_signed(self, commit: event_pb2.Commit) -> None:
         """Advances the zone's streams as if the commit's events had been pruned."""
-        runs = {
-            (stream_from_message(run.stream), run.first_sequence): ReceivedRun(
-                run.signature, [None] * len(run.events), verified=True
+        batches = {
+            (stream_from_message(batch.stream), batch.first_sequence): ReceivedBatch(
+                batch.signature, [None] * len(batch.events), verified=True
             )
-            for run in commit.runs
+            for batch in commit.batches
         }
-        self._state.apply(commit.offset, commit, runs)
+        self._state.apply(commit.offset, commit, batches)
 
     def _ingest(self, effect: Ingest) -> None:
         super()._ingest(effect)

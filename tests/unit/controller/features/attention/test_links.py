@@ -152,9 +152,9 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     stranger.write_policy(ZONE, "v1")
     lonely = MemoryController("region-b-control", "region-b", Ed25519Signer.generate())
     for commit in stranger.commits:
-        for run in commit.runs:
-            if run.stream.controller == stranger.name:
-                lonely.receive(stranger.name, run)
+        for batch in commit.batches:
+            if batch.stream.controller == stranger.name:
+                lonely.receive(stranger.name, batch)
     assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
@@ -163,11 +163,11 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     assert "cannot be applied yet" in found[0].message
 
 
-def test_rejected_runs_are_reported() -> None:
+def test_rejected_batches_are_reported() -> None:
     root, _, _ = tree()
     stream, held = next(iter(root.state.streams.items()))
     root.state.evidence[stream] = {
-        bytes([number]): snapshot_pb2.RefusedRun(reason="BATCH_SIGNATURE_INVALID", discarded=discarded)
+        bytes([number]): snapshot_pb2.RejectedBatch(reason="BATCH_SIGNATURE_INVALID", discarded=discarded)
         for number, discarded in enumerate((False, False, False, True))
     }
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)

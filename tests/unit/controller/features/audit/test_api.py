@@ -282,12 +282,12 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_signatures(t
         offset = top.state.next_offset - 1
         [stored] = connection.execute("SELECT stored FROM commits WHERE log_offset = ?", (offset,)).fetchone()
         commit = event_pb2.Commit.FromString(stored[32:-CHECKSUM_BYTES])
-        run = commit.runs[-1]
-        event = event_pb2.Event.FromString(run.events[0])
+        batch = commit.batches[-1]
+        event = event_pb2.Event.FromString(batch.events[0])
         event.audit.message = "bob did it"
-        run.events[0] = event.SerializeToString()
-        before = await hash_of_stream_before(top, run)
-        run.signature.chain_hash = extend_chain(before, run.events)
+        batch.events[0] = event.SerializeToString()
+        before = await hash_of_stream_before(top, batch)
+        batch.signature.chain_hash = extend_chain(before, batch.events)
         forged = commit.SerializeToString()
         [head_bytes] = connection.execute("SELECT head FROM log").fetchone()
         head = decode_head(head_bytes)
@@ -301,12 +301,12 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_signatures(t
     assert "invalid signature" in found[AUDIT]
 
 
-async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
-    """The chain hash of a run's stream before the run."""
-    chain_hash = chain_start(stream_from_message(run.stream))
+async def hash_of_stream_before(top: Controller, batch: Any) -> bytes:
+    """The chain hash of a batch's stream before the batch."""
+    chain_hash = chain_start(stream_from_message(batch.stream))
     for commit in await top.replica.read_commits(0, 1 << 20):
-        for other in commit.runs:
-            if other.stream == run.stream and other.first_sequence < run.first_sequence:
+        for other in commit.batches:
+            if other.stream == batch.stream and other.first_sequence < batch.first_sequence:
                 chain_hash = extend_chain(chain_hash, other.events)
     return chain_hash
 

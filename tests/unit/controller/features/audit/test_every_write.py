@@ -195,10 +195,10 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
     events = [event_pb2.Event(hlc=1, subject="nodes/n9", inventory={}).SerializeToString()]
     signed = sign_chain(key, stream, 1, extend_chain(chain_start(stream), events))
-    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, signature=signed)
-    await top.submit(lambda proposal: proposal.receive(zone.name, run))
-    [batch] = (await check.call("ListUnappliedBatches")).batches
-    await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=batch.name, decision="BATCH_DECISION_ACCEPT")
+    batch = event_pb2.EventBatch(stream=stream_to_message(stream), first_sequence=1, events=events, signature=signed)
+    await top.submit(lambda proposal: proposal.receive(zone.name, batch))
+    [unapplied] = (await check.call("ListUnappliedBatches")).batches
+    await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=unapplied.name, decision="BATCH_DECISION_ACCEPT")
 
     await check(
         "ChangeAuthority",

@@ -11,10 +11,10 @@ from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
-from tests.unit.controller.blocked_runs import ACCEPT, DISCARD, blocked_run, build_run, decide, root
+from tests.unit.controller.blocked_batches import ACCEPT, DISCARD, blocked_batch, build_batch, decide, root
 from tests.unit.controller.harness import Controller, as_caller
 
-__all__ = ["blocked_run", "root"]
+__all__ = ["blocked_batch", "root"]
 
 
 async def audit(root: Controller, action: str) -> None:
@@ -32,13 +32,15 @@ async def read_until_bookmark(root: Controller, token: str = "") -> tuple[list[s
     return actions, response.resume_token
 
 
-async def test_entry_accepted_while_disconnected_is_delivered(root: Controller, blocked_run: event_pb2.Run) -> None:
+async def test_entry_accepted_while_disconnected_is_delivered(
+    root: Controller, blocked_batch: event_pb2.EventBatch
+) -> None:
     await audit(root, "first")
     actions, token = await read_until_bookmark(root)
     assert actions == ["first"]
     assert (await read_until_bookmark(root, token))[0] == []
 
-    await decide(root, blocked_run, ACCEPT)
+    await decide(root, blocked_batch, ACCEPT)
 
     actions, token = await read_until_bookmark(root, token)
     assert "late" in actions
@@ -46,22 +48,24 @@ async def test_entry_accepted_while_disconnected_is_delivered(root: Controller, 
 
 
 async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
-    root: Controller, blocked_run: event_pb2.Run
+    root: Controller, blocked_batch: event_pb2.EventBatch
 ) -> None:
     request = audit_pb2.WatchAuditEntriesRequest(from_oldest=True)
     async with aclosing(root.api.watch_audit_entries(request, as_caller())) as watch:
         while not (await anext(watch)).bookmark:
             pass
         await audit(root, "first")
-        await decide(root, blocked_run, ACCEPT)
+        await decide(root, blocked_batch, ACCEPT)
         response = await anext(watch)
 
     actions, _ = await read_until_bookmark(root, response.resume_token)
     assert {response.changed.record.action, *actions} == {"first", "late"}
 
 
-async def test_discarded_entry_is_neither_watched_nor_listed(root: Controller, blocked_run: event_pb2.Run) -> None:
-    await decide(root, blocked_run, DISCARD)
+async def test_discarded_entry_is_neither_watched_nor_listed(
+    root: Controller, blocked_batch: event_pb2.EventBatch
+) -> None:
+    await decide(root, blocked_batch, DISCARD)
 
     assert (await read_until_bookmark(root))[0] == []
     request = audit_pb2.ListAuditEntriesRequest(action="late")
@@ -81,8 +85,8 @@ async def test_slow_client_is_not_dropped(root: Controller, monkeypatch: pytest.
 async def test_entry_dated_after_the_year_9999_does_not_block_the_watch(root: Controller) -> None:
     signer = Ed25519Signer.generate()
     await root.declare("zone", "global", "zone-control", master="zone-control", signer=signer)
-    run = build_run(signer, hlc=2**64 - 1)
-    await root.submit(lambda proposal: proposal.receive("zone-control", run))
+    batch = build_batch(signer, hlc=2**64 - 1)
+    await root.submit(lambda proposal: proposal.receive("zone-control", batch))
     await audit(root, "next")
 
     assert (await read_until_bookmark(root))[0] == ["late", "next"]

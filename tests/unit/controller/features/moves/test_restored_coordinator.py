@@ -37,17 +37,17 @@ class RestoredSite(Site):
             region.submit(partial(write, subject=subject))
         root.receive_from(region)
         root.submit(lambda p: moves.close_writers(p, self.move, [region.name]))
-        self._closing_runs = root.commits[-1].runs
+        self._closing_batches = root.commits[-1].batches
         root.set_back(backup)
         root.go_on_after(root.identity.incarnation)
         root.write_policy(ROOT, "written after the restore")
-        root.receive(region.name, region.commits[-2].runs[0])
+        root.receive(region.name, region.commits[-2].batches[0])
         self.replica = mock.Mock(state=root.state, identity=root.identity)
         self.replica.config.controller.id = root.name
 
     def recover_cutoff(self) -> None:
-        for run in self._closing_runs:
-            self.root.receive("new-control", run)
+        for batch in self._closing_batches:
+            self.root.receive("new-control", batch)
         self.root.submit(confirm_membership)
 
     def recover_last_write(self, reconciler: Reconciler[str]) -> list[str]:
@@ -82,13 +82,13 @@ async def test_a_node_write_is_copied_when_a_later_event_verifies_it() -> None:
     assert NODE_SPEC.read(site.root.state, "new", NODE) == SPEC
 
 
-def test_a_collapsed_run_with_the_cutoff_hash_verifies_nothing() -> None:
+def test_a_collapsed_batch_with_the_cutoff_hash_verifies_nothing() -> None:
     site = RestoredSite()
     site.recover_cutoff()
-    [run] = site.region.commits[-1].runs
-    run.events[:] = [b""]
+    [batch] = site.region.commits[-1].batches
+    batch.events[:] = [b""]
 
-    site.root.receive(site.region.name, run)
+    site.root.receive(site.region.name, batch)
 
     assert not find_late_writes(site.root.state, site.root.name, NODE)
 

@@ -322,10 +322,10 @@ async def test_records_are_exactly_the_stored_events_of_a_node(
 ) -> None:
     commits = random_past(root, seed, monkeypatch)
     stored = [
-        (run.stream.domain, event.WhichOneof("body"), sequence)
+        (batch.stream.domain, event.WhichOneof("body"), sequence)
         for commit in commits
-        for run in commit.runs
-        for sequence, event in enumerate(map(Event.FromString, run.events), run.first_sequence)
+        for batch in commit.batches
+        for sequence, event in enumerate(map(Event.FromString, batch.events), batch.first_sequence)
         if event.subject == "nodes/n000"
     ]
     records = [event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events]

@@ -40,8 +40,8 @@ async def declare_zone(root: Controller) -> MemoryController:
         )
     )
     for commit in await root.replica.read_commits(0, 1 << 20):
-        for run in commit.runs:
-            zone.receive("global-control", run)
+        for batch in commit.batches:
+            zone.receive("global-control", batch)
     return zone
 
 

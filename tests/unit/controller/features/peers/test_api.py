@@ -84,9 +84,9 @@ async def test_streams_report_received_and_applied_positions_and_blockers(
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), records_pb2.Existence(exists=True))
     for commit in await zone.replica.read_commits(0, 1 << 20):
-        for run in commit.runs:
-            if run.stream.controller == zone.name:
-                await top.submit(lambda p, run=run: p.receive("region-a-control", run))  # type: ignore[misc]
+        for batch in commit.batches:
+            if batch.stream.controller == zone.name:
+                await top.submit(lambda p, batch=batch: p.receive("region-a-control", batch))  # type: ignore[misc]
 
     reply = await top.api.list_streams(controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller())
 

@@ -22,11 +22,11 @@ from federation.events.names import format_event_name
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, event_log_pb2, node_pb2, options_pb2
-from tests.unit.controller.blocked_runs import DISCARD, ZONE_STREAM, blocked_run, decide, root
+from tests.unit.controller.blocked_batches import DISCARD, ZONE_STREAM, blocked_batch, decide, root
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, THEIRS, neighbours
 
-__all__ = ["blocked_run", "root"]
+__all__ = ["blocked_batch", "root"]
 
 VALUE = event_log_pb2.LogEventValue.DESCRIPTOR
 
@@ -173,7 +173,7 @@ async def test_scan_repeats_a_commit_whose_layout_has_changed(root: Controller) 
     assert [entry.sequence for entry in entries] == [1, 2, 3]
 
 
-async def test_unapplied_and_discarded_events_are_marked(root: Controller, blocked_run: event_pb2.Run) -> None:
+async def test_unapplied_and_discarded_events_are_marked(root: Controller, blocked_batch: event_pb2.EventBatch) -> None:
     request = controller_pb2.GetLogEventRequest(name=format_event_name(ZONE_STREAM, 1))
     list_batches = controller_pb2.ListUnappliedBatchesRequest()
     (batch,) = (await root.api.list_unapplied_batches(list_batches, as_caller())).batches
@@ -183,7 +183,7 @@ async def test_unapplied_and_discarded_events_are_marked(root: Controller, block
     assert event_log_pb2.LogEventState.Name(event.state) == expected_state
     assert event.state_reason == batch.reason
 
-    await decide(root, blocked_run, DISCARD)
+    await decide(root, blocked_batch, DISCARD)
     event = (await root.api.get_log_event(request, as_caller())).event
     assert (event.state, event.state_reason) == (event_log_pb2.LOG_EVENT_STATE_VOID, "DISCARDED")
 

@@ -36,7 +36,7 @@ async def test_the_region_returns_a_value_that_the_root_has_pruned(tmp_path: Pat
         await region.receive_from(zone)
         pruned = {StreamId("zone", genuine.origin, Lane.STATE): {genuine.sequence}}
         commits = prune_commits(await zone.replica.read_commits(0, 1 << 20), pruned)
-        await root.submit(lambda p: [p.receive(region.name, run) for commit in commits for run in commit.runs])
+        await root.submit(lambda p: [p.receive(region.name, batch) for commit in commits for batch in commit.batches])
 
         revocation = build_revocation(region.state, zone.name, "zone", positions, "stolen")
         await region.write(Key("zone", "controllers/zone-control", STREAM_REVOKED), revocation)

@@ -55,7 +55,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
     for number in range(3):
         await write_policy(zone, f"late-{number}", later_ms=100)
     await top.receive_from(zone)
-    # Each run is a commit here, and what is untold may be told between any two.
+    # Each batch is a commit here, and what is untold may be told between any two.
     await until(lambda: sum(r.suppressed_count for r in top.audited("superseded.write")) == 3, "all")
     await zone.receive_from(top)
     records = zone.audited("superseded.write")
@@ -81,15 +81,15 @@ async def test_pending_audit_entries_are_written_once_after_a_restart(top: Contr
     assert sum(r.suppressed_count for r in top.audited("superseded.write")) == 1
 
 
-async def test_a_quarantined_run_is_audited_with_its_reason(top: Controller, zone: Controller) -> None:
+async def test_a_quarantined_batch_is_audited_with_its_reason(top: Controller, zone: Controller) -> None:
     await write_policy(zone, "true")
     offset = zone.state.next_offset - 1
     [commit] = await zone.replica.read_commits(offset, 1)
-    forged = event_pb2.Run()
-    forged.CopyFrom(commit.runs[0])
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(commit.batches[0])
     forged.signature.value = bytes(64)
     await top.submit(lambda p: p.receive(zone.name, forged))
-    [record] = await until(lambda: top.audited("run.quarantined"), "the audit")
+    [record] = await until(lambda: top.audited("batch.quarantined"), "the audit")
     assert record.reason == "BATCH_SIGNATURE_INVALID"
     assert record.source == f"controller:{zone.name}"
     stream = StreamId("edge-zone-a1", Origin(zone.name, "1"), Lane.CONTROL)
@@ -115,7 +115,7 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
 
 async def test_master_stops_recording_conflicts_during_a_transfer(top: Controller, zone: Controller) -> None:
     request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)
-    # The zone receives run by run, so the transfer must be there before the conflict is.
+    # The zone receives batch by batch, so the transfer must be there before the conflict is.
     await top.api.transfer_authority(request, as_caller())
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")

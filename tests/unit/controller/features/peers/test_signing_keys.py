@@ -1,4 +1,4 @@
-"""Tests the RPCs that revoke event streams, grant signing keys and decide on unapplied runs."""
+"""Tests the RPCs that revoke event streams, grant signing keys and decide on unapplied batches."""
 
 from __future__ import annotations
 
@@ -131,13 +131,13 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
 # What is held.
 
 
-def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
+def zone_batch(tree: Tree, signer: Ed25519Signer) -> event_pb2.EventBatch:
     """The first event of the zone's state lane, under a key of choice."""
     stream = StreamId(ZONE, Origin(ZONE_CONTROL, "1"), Lane.STATE)
     event = event_pb2.Event(
         hlc=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")
     ).SerializeToString()
-    return event_pb2.Run(
+    return event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=1,
         events=[event],
@@ -152,9 +152,9 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
     return list(reply.batches)
 
 
-async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
-    run = zone_run(tree, Ed25519Signer.generate())
-    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is ReceiveResult.ACCEPTED
+async def test_pending_batch_is_listed_and_can_be_endorsed(tree: Tree) -> None:
+    batch = zone_batch(tree, Ed25519Signer.generate())
+    assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, batch)) is ReceiveResult.ACCEPTED
     [shown] = await held(tree.region)
     assert (shown.state, shown.reason) == (controller_pb2.BATCH_STATE_PENDING, "KEY_UNKNOWN")
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
@@ -174,10 +174,10 @@ async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     assert audited.principal
 
 
-async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
-    run = zone_run(tree, tree.zone.signer)
-    run.signature.value = bytes(64)
-    receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
+async def test_rejected_batch_is_listed_until_discarded(tree: Tree) -> None:
+    batch = zone_batch(tree, tree.zone.signer)
+    batch.signature.value = bytes(64)
+    receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, batch))
     assert receipt is ReceiveResult.QUARANTINED
     [shown] = await held(tree.region)
     assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
@@ -201,7 +201,7 @@ async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
         ("unapplied/global/x/1/state/1/00", WrongState),
     ],
 )
-async def test_decision_on_an_unknown_run_is_rejected(tree: Tree, name: str, error: type[Exception]) -> None:
+async def test_decision_on_an_unknown_batch_is_rejected(tree: Tree, name: str, error: type[Exception]) -> None:
     request = controller_pb2.DecideUnappliedBatchRequest(
         name=name, decision=controller_pb2.BATCH_DECISION_DISCARD, reason="x"
     )

@@ -68,8 +68,8 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
     events = Counter(
         event_pb2.Event.FromString(event).WhichOneof("body")
         for commit in commits
-        for run in commit.runs
-        for event in run.events
+        for batch in commit.batches
+        for event in batch.events
     )
     reads = sum(committed_state(call.args[0].state_view) is root.state for call in summarize.call_args_list)
     assert events.pop(aspects.NODE_ASSIGNMENT) == 3 * NODES

@@ -124,9 +124,9 @@ class Zone:
     def sync(self) -> None:
         self.root.now_ms = self.controller.now_ms
         for commit in self.controller.commits:
-            for run in commit.runs:
-                if run.stream.controller != self.root.name and run.stream.lane != int(Lane.LOCAL):
-                    self.root.receive(self.controller.name, run)
+            for batch in commit.batches:
+                if batch.stream.controller != self.root.name and batch.stream.lane != int(Lane.LOCAL):
+                    self.root.receive(self.controller.name, batch)
 
     @property
     def is_holding(self) -> bool:
@@ -198,10 +198,10 @@ def test_each_node_is_published_once_an_hour_in_batches_that_are_spread_over_the
         zone.advance(HOUR_MS // 4 - len(subjects))
 
     batches = [
-        (commit.time_ms, len(run.events))
+        (commit.time_ms, len(batch.events))
         for commit in zone.controller.commits[start:]
-        for run in commit.runs
-        if run.stream.lane == int(Lane.STATE)
+        for batch in commit.batches
+        if batch.stream.lane == int(Lane.STATE)
     ]
     assert sum(size for _, size in batches) == 2 * len(subjects)
     assert len(dict(batches)) == len(batches) < 2 * len(subjects)

@@ -151,10 +151,10 @@ def test_moved_node_is_not_visible_in_its_former_zone() -> None:
     create(zone, "edge-a1")
     root.receive_from(zone)
     root.submit(lambda p: move_node(p, NODE, "edge-a1", "edge-a2", principal="user:a"))
-    moves = [run for commit in root.commits for run in commit.runs if run.stream.domain == "edge-a1"]
-    for run in moves:
-        if run.stream.controller != zone.name:
-            zone.receive(root.name, run)
+    moves = [batch for commit in root.commits for batch in commit.batches if batch.stream.domain == "edge-a1"]
+    for batch in moves:
+        if batch.stream.controller != zone.name:
+            zone.receive(root.name, batch)
 
     assert find_node(zone.state, NODE) is None
     home = find_node_placement(zone.state, NODE)

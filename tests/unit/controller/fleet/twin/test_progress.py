@@ -9,7 +9,7 @@ from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import controller_below, root_controller
 
 
-def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None:
+def test_a_batch_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None:
     root = root_controller()
     region = controller_below(root, "region-control", "region")
     zone = controller_below(region, "zone-control", "zone")
@@ -19,14 +19,14 @@ def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None
     root.receive_from(region)
     region.now_ms += 60_000
     region.write_policy("region", "void")
-    # A sender merges the runs of a backlog.
-    valid_run, void_run = (commit.runs[0] for commit in region.commits[-2:])
-    merged_run = event_pb2.Run()
-    merged_run.CopyFrom(valid_run)
-    merged_run.events.extend(void_run.events)
-    merged_run.signature.CopyFrom(void_run.signature)
+    # A sender merges the batches of a backlog.
+    valid_batch, void_batch = (commit.batches[0] for commit in region.commits[-2:])
+    merged_batch = event_pb2.EventBatch()
+    merged_batch.CopyFrom(valid_batch)
+    merged_batch.events.extend(void_batch.events)
+    merged_batch.signature.CopyFrom(void_batch.signature)
     zone.now_ms = region.now_ms
-    zone.receive(region.name, merged_run)
+    zone.receive(region.name, merged_batch)
 
     root.expel(region.name)
     zone.receive_from(root)

@@ -20,19 +20,19 @@ from souverix.internal.v1 import event_pb2
 from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 
-PRUNED_RUN = event_pb2.Run(
+PRUNED_BATCH = event_pb2.EventBatch(
     stream={"domain": "zone", "controller": "global-control", "incarnation": "1", "lane": "LANE_STATE"}, events=[b""]
 )
-STREAM = stream_from_message(PRUNED_RUN.stream)
+STREAM = stream_from_message(PRUNED_BATCH.stream)
 
 
-def append_pruned_runs(log: Log, sequences: range) -> list[int]:
-    """Appends runs that leave only an index entry behind. Returns their commit times, which do not compress."""
+def append_pruned_batches(log: Log, sequences: range) -> list[int]:
+    """Appends batches that leave only an index entry behind. Returns their commit times, which do not compress."""
     commits, generator = log.controller.commits, random.Random(sequences.start)
     times_ms = [generator.getrandbits(40) for _ in sequences]
     for sequence, time_ms in zip(sequences, times_ms, strict=True):
-        commit = event_pb2.Commit(offset=len(commits), time_ms=time_ms, runs=[PRUNED_RUN])
-        commit.runs[0].first_sequence = commit.runs[0].signature.sequence = sequence
+        commit = event_pb2.Commit(offset=len(commits), time_ms=time_ms, batches=[PRUNED_BATCH])
+        commit.batches[0].first_sequence = commit.batches[0].signature.sequence = sequence
         commits.append(commit)
     log.hash_new()
     return times_ms
@@ -49,9 +49,9 @@ async def checkpoint(replica: Opened) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: Log, restarts: bool) -> None:
-    run_count = 10_241
-    append_pruned_runs(log, range(1, run_count + 1))
+async def test_an_old_batch_takes_less_than_two_bytes_of_memory(path: Path, log: Log, restarts: bool) -> None:
+    batch_count = 10_241
+    append_pruned_batches(log, range(1, batch_count + 1))
     if restarts:
         await stored(path, log)
     replica = Opened(path, log)
@@ -65,15 +65,15 @@ async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: L
     finally:
         tracemalloc.stop()
 
-    assert 0 < sum(trace.size for trace in traces) < 2 * run_count
+    assert 0 < sum(trace.size for trace in traces) < 2 * batch_count
 
 
-async def test_old_runs_are_read_back_across_restarts(path: Path, log: Log) -> None:
+async def test_old_batches_are_read_back_across_restarts(path: Path, log: Log) -> None:
     times_ms: list[int] = []
     for first in (1, 701, 1401):
         replica = Opened(path, log)
         assert await replica.open() == (len(log.controller.commits) if times_ms else 0)
-        times_ms += append_pruned_runs(log, range(first, first + 700))
+        times_ms += append_pruned_batches(log, range(first, first + 700))
         await checkpoint(replica)
         assert read_times_ms(replica.state) == times_ms
         await replica.store.close()
@@ -94,14 +94,14 @@ async def test_pages_stay_in_memory_until_they_are_written(
         return write(file, batch)
 
     monkeypatch.setattr(StoreFile, "write", write_only_second_attempt)
-    times_ms = append_pruned_runs(log, range(1, 601))
+    times_ms = append_pruned_batches(log, range(1, 601))
     replica = Opened(path, log)
     await replica.open()
     await until(lambda: writes_to_allow == [True])
     assert read_times_ms(replica.state) == times_ms
 
     # These pages are not part of the batch that is being retried.
-    times_ms += append_pruned_runs(log, range(601, 1201))
+    times_ms += append_pruned_batches(log, range(601, 1201))
     replica.follow()
     await until(lambda: replica.store.durable_to > 0)
     assert read_times_ms(replica.state) == times_ms
@@ -110,7 +110,7 @@ async def test_pages_stay_in_memory_until_they_are_written(
 
 @pytest.mark.parametrize("damage", ["DELETE FROM parts", "UPDATE parts SET data = substr(data, 1, 99)"])
 async def test_a_damaged_page_causes_a_rebuild(path: Path, log: Log, damage: str) -> None:
-    times_ms = append_pruned_runs(log, range(1, 601))
+    times_ms = append_pruned_batches(log, range(1, 601))
     await stored(path, log)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute(f"{damage} WHERE name LIKE 'page/%'")

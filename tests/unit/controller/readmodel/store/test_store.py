@@ -59,8 +59,8 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
     for controller in (log.controller, other):
         if controller is other:
             for commit in log.controller.commits[:-1]:
-                for run in commit.runs:
-                    other.receive("parent", run)
+                for batch in commit.batches:
+                    other.receive("parent", batch)
         controller.submit(lambda p: p.write(*key, node_pb2.NodeSpec(display_name="x"), principal="a"))
     log.controller.receive_from(other)
     log.hash_new()

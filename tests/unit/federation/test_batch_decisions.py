@@ -1,4 +1,4 @@
-"""Tests that decisions on unapplied runs have the same effect on every controller, whenever they arrive."""
+"""Tests that decisions on unapplied batches have the same effect on every controller, whenever they arrive."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 from tests.federation_store import contents
-from tests.unit.federation.revoked_tree import ZONE, Tree, decide, held_by_old_key, runs_of, stream_of, taken
+from tests.unit.federation.revoked_tree import ZONE, Tree, batches_of, decide, held_by_old_key, stream_of, taken
 
 DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
 
-def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree) -> None:
-    run = held_by_old_key(tree)
+def test_accepted_batch_applies_everywhere_even_if_its_key_was_retired(tree: Tree) -> None:
+    batch = held_by_old_key(tree)
     observer = tree.observer()
     observer.receive_from(tree.root)
-    observer.receive(tree.region.name, run)
+    observer.receive(tree.region.name, batch)
 
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT)
+    decide(tree.region, batch, controller_pb2.BATCH_DECISION_ACCEPT)
     observer.receive_from(tree.region)
     observer.receive_from(tree.zone)
 
@@ -34,23 +34,23 @@ def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree)
     assert contents(observer.replayed()) == contents(observer.state)
 
 
-def test_discarded_run_has_no_effect_and_does_not_block_later_runs(tree: Tree) -> None:
-    run = held_by_old_key(tree)
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
-    held = tree.region.state.streams[stream_from_message(run.stream)]
+def test_discarded_batch_has_no_effect_and_does_not_block_later_batches(tree: Tree) -> None:
+    batch = held_by_old_key(tree)
+    decide(tree.region, batch, controller_pb2.BATCH_DECISION_DISCARD)
+    held = tree.region.state.streams[stream_from_message(batch.stream)]
     assert (held.applied, held.skipped, len(held.waiting)) == (1, [(1, 1)], 0)
     assert tree.region.state.winner(DESIRED) is None
 
 
 def test_late_discard_undoes_applied_events(tree: Tree) -> None:
-    run = held_by_old_key(tree)
+    batch = held_by_old_key(tree)
     observer = tree.observer()
-    for run_before in runs_of(tree.root, tree.region):
-        observer.receive(tree.region.name, run_before)
-    observer.receive(tree.region.name, run)
+    for batch_before in batches_of(tree.root, tree.region):
+        observer.receive(tree.region.name, batch_before)
+    observer.receive(tree.region.name, batch)
     assert observer.state.winner(DESIRED) is not None
 
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
+    decide(tree.region, batch, controller_pb2.BATCH_DECISION_DISCARD)
     observer.receive_from(tree.region)
 
     assert observer.state.winner(DESIRED) is None
@@ -59,25 +59,25 @@ def test_late_discard_undoes_applied_events(tree: Tree) -> None:
 
 @pytest.mark.parametrize("changes", [{"chain_hash": b"another"}, {"first_sequence": 2, "last_sequence": 2}])
 def test_decision_about_different_events_has_no_effect(tree: Tree, changes: dict[str, object]) -> None:
-    run = held_by_old_key(tree)
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
-    held = tree.region.state.streams[stream_from_message(run.stream)]
+    batch = held_by_old_key(tree)
+    decide(tree.region, batch, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
+    held = tree.region.state.streams[stream_from_message(batch.stream)]
     assert (held.applied, held.quarantine_reason) == (0, "KEY_SUPERSEDED")
 
 
 def test_decision_from_downstream_is_rejected(tree: Tree) -> None:
-    run = held_by_old_key(tree)
-    decide(tree.zone, run, controller_pb2.BATCH_DECISION_ACCEPT)
+    batch = held_by_old_key(tree)
+    decide(tree.zone, batch, controller_pb2.BATCH_DECISION_ACCEPT)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream_of(tree.zone)].quarantine_reason == "SELF_GRANT"
     assert tree.region.state.winner(DESIRED) is None
 
 
-def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
+def test_rejected_batches_are_listed_until_discarded(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "v1")
-    [run] = runs_of(tree.zone)
-    forged = event_pb2.Run()
-    forged.CopyFrom(run)
+    [batch] = batches_of(tree.zone)
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(batch)
     forged.signature.value = bytes(64)
     assert taken(tree.region, forged) is ReceiveResult.QUARANTINED
     assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 1
@@ -88,11 +88,11 @@ def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("later", [0, 2])
-def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(tree: Tree, later: int) -> None:
+def test_discarding_a_rejected_batch_spares_the_genuine_event_with_the_same_sequence(tree: Tree, later: int) -> None:
     tree.zone.write_policy(ZONE, "v1")
-    [run] = runs_of(tree.zone)
-    forged = event_pb2.Run()
-    forged.CopyFrom(run)
+    [batch] = batches_of(tree.zone)
+    forged = event_pb2.EventBatch()
+    forged.CopyFrom(batch)
     forged.signature.chain_hash = b"another"
     for number in range(later):
         tree.zone.write_policy(ZONE, f"later {number}")

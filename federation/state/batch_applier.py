@@ -1,4 +1,4 @@
-"""Applies received runs in stream order, and tracks the streams that are blocked on missing control records."""
+"""Applies received batches in stream order, and tracks the streams that are blocked on missing control records."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import NamedTuple
 from federation.events.aspects import AUTHORITY, KEY_RETIREMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import CONTEXT_UNKNOWN, PENDING_REASONS, check_event, check_run, is_domain_pending
+from federation.rules.acceptance import CONTEXT_UNKNOWN, PENDING_REASONS, check_batch, check_event, is_domain_pending
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KeyRing
-from federation.rules.streams import ReceivedRun, StreamState, find_latest_timestamp
+from federation.rules.streams import ReceivedBatch, StreamState, find_latest_timestamp
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
 from federation.state.citations import CitationChecker
@@ -33,8 +33,8 @@ class MergeFunctions(NamedTuple):
 
 
 @dataclass(slots=True)
-class RunApplier:
-    """Checks and applies received runs.
+class BatchApplier:
+    """Checks and applies received batches.
 
     The streams of the local `controller` skip most acceptance checks, because their events were validated when they
     were written. Methods that can block return the reason, or an empty string on success.
@@ -54,11 +54,11 @@ class RunApplier:
     def advance(
         self, stream: StreamId, state: StreamState, applied_commit: AppliedCommit, merges: MergeFunctions
     ) -> None:
-        """Applies a stream's waiting runs in order, until none remain or one is blocked.
+        """Applies a stream's waiting batches in order, until none remain or one is blocked.
 
         Args:
             stream: The stream's ID.
-            state: The stream's position and waiting runs, which are updated in place.
+            state: The stream's position and waiting batches, which are updated in place.
             applied_commit: Collects the changed keys and newly quarantined streams.
             merges: The functions that merge accepted events into the state.
         """
@@ -69,7 +69,7 @@ class RunApplier:
         if previous_reason:
             self.quarantined.discard(stream)
         while waiting:
-            reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
+            reason = self._apply_batch(stream, state, waiting[0], applied_commit, merges)
             if reason in PENDING_REASONS and self._adopt_later_declaration(stream, state):
                 applied_commit.record_authority_change(stream.domain)
                 continue
@@ -85,7 +85,7 @@ class RunApplier:
             return
         applied_count = state.applied + 1 - waiting[0].first_sequence
         if applied_count > 0 and (latest := find_latest_timestamp(waiting[0].writes[:applied_count])):
-            state.partial_run_timestamp = latest
+            state.partial_batch_timestamp = latest
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason
@@ -109,10 +109,10 @@ class RunApplier:
         if stream.lane is not Lane.CONTROL or self.authority.get_record(stream.domain) is not None:
             return False
         limit = self.validity.limit(stream)
-        events = ((run, write) for run in state.waiting for write in run.writes if write)
+        events = ((batch, write) for batch in state.waiting for write in batch.writes if write)
         declarations = [
-            (run, write)
-            for run, write in islice(events, MAX_LOOKAHEAD_EVENTS)
+            (batch, write)
+            for batch, write in islice(events, MAX_LOOKAHEAD_EVENTS)
             if write.aspect == AUTHORITY and not write.term and (limit is None or write.sequence <= limit.last)
         ]
         is_discarded = any(each.discards for each in self.validity.restrictions.decisions(stream))
@@ -121,12 +121,12 @@ class RunApplier:
         self.authority.put(declarations[-1][1].body())
         return True
 
-    def _check_declaration(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
+    def _check_declaration(self, stream: StreamId, batch: ReceivedBatch, write: Write) -> str:
         """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
         if self._declares_other_branch(stream, write):
             return "DOMAIN_UNKNOWN"
-        keys, tree, signature = self.keys, self.authority, run.signature
-        reason = check_run(stream, signature, write, keys, tree, verified=run.verified)
+        keys, tree, signature = self.keys, self.authority, batch.signature
+        reason = check_batch(stream, signature, write, keys, tree, verified=batch.verified)
         return reason or check_event(stream, write, signature, keys, tree)
 
     def _declares_other_branch(self, stream: StreamId, write: Write) -> bool:
@@ -140,7 +140,7 @@ class RunApplier:
         own_path = tree.get_path(self.keys.find_domain(self.controller) or "") or ()
         return write.body().parent in own_path[:-1]
 
-    def _check_own_record(self, stream: StreamId, run: ReceivedRun, write: Write, *, is_certified: bool) -> str:
+    def _check_own_record(self, stream: StreamId, batch: ReceivedBatch, write: Write, *, is_certified: bool) -> str:
         """Returns why a local authority record must wait, or an empty string.
 
         If a revocation has voided its key or its term, it would create a domain that no other controller has.
@@ -148,29 +148,29 @@ class RunApplier:
         if self.authority.get_record(stream.domain) or not any(self.keys.grants()):
             return ""
         if is_certified:
-            reason = check_event(stream, write, run.signature, self.keys, self.authority)
+            reason = check_event(stream, write, batch.signature, self.keys, self.authority)
         else:
-            reason = self._check_declaration(stream, run, write)
+            reason = self._check_declaration(stream, batch, write)
         return reason if reason in PENDING_REASONS else ""
 
-    def _apply_run(
+    def _apply_batch(
         self,
         stream: StreamId,
         state: StreamState,
-        run: ReceivedRun,
+        batch: ReceivedBatch,
         applied_commit: AppliedCommit,
         merges: MergeFunctions,
     ) -> str:
-        """Applies as many of the run's events as possible. Returns why the rest are blocked, or an empty string."""
+        """Applies as many of the batch's events as possible. Returns why the rest are blocked, or an empty string."""
         is_local = stream.origin.controller == self.controller
-        last_sequence = run.signature.sequence
-        base_sequence = last_sequence - len(run.writes)
+        last_sequence = batch.signature.sequence
+        base_sequence = last_sequence - len(batch.writes)
         get_term = self.authority.get_term
         is_restricted = self.validity.restrictions.affects(stream)
-        while (applied_count := state.applied - base_sequence) < len(run.writes):
+        while (applied_count := state.applied - base_sequence) < len(batch.writes):
             end_sequence, is_certified = last_sequence, False
             if is_restricted:
-                segment = self.validity.next_segment(stream, state, run)
+                segment = self.validity.next_segment(stream, state, batch)
                 if segment.reason:
                     return segment.reason
                 if segment.skipped:
@@ -178,14 +178,14 @@ class RunApplier:
                     continue
                 end_sequence, is_certified = segment.last, segment.is_certified
             if is_certified:
-                if not is_local and is_domain_pending(stream, run.writes[applied_count], self.authority):
+                if not is_local and is_domain_pending(stream, batch.writes[applied_count], self.authority):
                     return "DOMAIN_UNKNOWN"
                 state.record_signing_key("")
             elif is_local:
-                state.record_signing_key(run.signature.key_id)
-            elif reason := self._check_signer(stream, state, run, applied_count):
+                state.record_signing_key(batch.signature.key_id)
+            elif reason := self._check_signer(stream, state, batch, applied_count):
                 return reason
-            writes = run.writes[applied_count : end_sequence - base_sequence]
+            writes = batch.writes[applied_count : end_sequence - base_sequence]
             if not is_local and (premature := next(self.citations.iter_premature(stream, writes), 0)):
                 end_sequence = premature - 1
                 if end_sequence == state.applied:
@@ -194,7 +194,7 @@ class RunApplier:
             for write in merges.plain(stream, filter(None, writes), applied_commit):
                 state.applied = write.sequence - 1
                 if not is_local and (stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)):
-                    reason = check_event(stream, write, run.signature, self.keys, self.authority)
+                    reason = check_event(stream, write, batch.signature, self.keys, self.authority)
                     # Certified events need no grant, which may be lost or void, so neither does their retirement.
                     is_waived = is_certified and (write.aspect, reason) == (KEY_RETIREMENT, KEY_NOT_VALID)
                     if reason and not is_waived:
@@ -202,7 +202,7 @@ class RunApplier:
                     if self._declares_other_branch(stream, write):
                         return "DOMAIN_UNKNOWN"
                 elif write.aspect == AUTHORITY and (
-                    reason := self._check_own_record(stream, run, write, is_certified=is_certified)
+                    reason := self._check_own_record(stream, batch, write, is_certified=is_certified)
                 ):
                     return reason
                 state.applied += 1
@@ -210,11 +210,11 @@ class RunApplier:
             state.applied = end_sequence
         return ""
 
-    def _check_signer(self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int) -> str:
-        """Checks that the run's key may sign its unapplied events. Returns a rejection reason, or an empty string."""
-        reason = check_run(
-            stream, run.signature, run.writes[applied_count], self.keys, self.authority, verified=run.verified
+    def _check_signer(self, stream: StreamId, state: StreamState, batch: ReceivedBatch, applied_count: int) -> str:
+        """Checks that the batch's key may sign its unapplied events. Returns a rejection reason, or an empty string."""
+        reason = check_batch(
+            stream, batch.signature, batch.writes[applied_count], self.keys, self.authority, verified=batch.verified
         )
         if not reason:
-            state.record_signing_key(run.signature.key_id)
+            state.record_signing_key(batch.signature.key_id)
         return reason

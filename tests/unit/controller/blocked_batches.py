@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import RUN_DECISION
+from federation.events.aspects import BATCH_DECISION
 from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -27,11 +27,11 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield await federation.start_root()
 
 
-def build_run(signer: Ed25519Signer, hlc: int) -> event_pb2.Run:
-    """Returns a run with the zone's first entry, "late"."""
+def build_batch(signer: Ed25519Signer, hlc: int) -> event_pb2.EventBatch:
+    """Returns a batch with the zone's first entry, "late"."""
     record = audit_pb2.AuditRecord(action="late")
     events = [event_pb2.Event(hlc=hlc, subject="audit/zone-control", audit=record).SerializeToString()]
-    return event_pb2.Run(
+    return event_pb2.EventBatch(
         stream=stream_to_message(ZONE_STREAM),
         first_sequence=1,
         events=events,
@@ -40,31 +40,31 @@ def build_run(signer: Ed25519Signer, hlc: int) -> event_pb2.Run:
 
 
 @pytest.fixture(params=["pending", "quarantined"])
-async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event_pb2.Run:
+async def blocked_batch(root: Controller, request: pytest.FixtureRequest) -> event_pb2.EventBatch:
     """The stored entry "late", whose signing key is unknown (pending) or does not match the signature (quarantined)."""
     signer = Ed25519Signer.generate()
     await root.declare("zone", "global", "zone-control", master="zone-control", signer=Ed25519Signer.generate())
-    run = build_run(signer, hlc=1)
-    run.signature.value = bytes(64)
-    await root.submit(lambda proposal: proposal.receive("zone-control", run))
+    batch = build_batch(signer, hlc=1)
+    batch.signature.value = bytes(64)
+    await root.submit(lambda proposal: proposal.receive("zone-control", batch))
     if request.param == "quarantined":
         await root.declare("zone", "global", "zone-control", master="zone-control", signer=signer)
     stream = root.state.streams[ZONE_STREAM]
     assert (stream.applied, bool(stream.quarantine_reason)) == (0, request.param == "quarantined")
-    return run
+    return batch
 
 
-async def decide(root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision) -> None:
+async def decide(root: Controller, batch: event_pb2.EventBatch, decision: controller_pb2.BatchDecision) -> None:
     body = records_pb2.UnappliedBatchDecision(
-        controller=run.stream.controller,
-        domain=run.stream.domain,
-        incarnation=run.stream.incarnation,
-        lane=run.stream.lane,
+        controller=batch.stream.controller,
+        domain=batch.stream.domain,
+        incarnation=batch.stream.incarnation,
+        lane=batch.stream.lane,
         first_sequence=1,
         last_sequence=1,
-        chain_hash=run.signature.chain_hash,
+        chain_hash=batch.signature.chain_hash,
         decision=decision,
         reason="reviewed",
     )
-    await root.write(Key("zone", "runs/late", RUN_DECISION), body)
+    await root.write(Key("zone", "batches/late", BATCH_DECISION), body)
     assert root.state.streams[ZONE_STREAM].applied == 1

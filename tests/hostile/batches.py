@@ -1,4 +1,4 @@
-"""Hostile runs of events, given to the core as a sync session does. `hostile` adds the random faults.
+"""Hostile batches of events, given to the core as a sync session does. `hostile` adds the random faults.
 
 The core has the state of a real region that has none of the zone's events.
 """
@@ -27,7 +27,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receive import ReceiveResult, StreamHead, check_received_run
+from federation.writes.receive import ReceiveResult, StreamHead, check_received_batch
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -39,7 +39,7 @@ from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 
-#: Number of runs with only one damaged field. Damaged bytes mostly make the whole message invalid.
+#: Number of batches with only one damaged field. Damaged bytes mostly make the whole message invalid.
 FIELDS_SPOILED = 600
 
 #: Bytes of the log that are read at once.
@@ -47,17 +47,17 @@ READ_BYTES = 1024 * 1024
 
 
 @contextmanager
-def runs(directory: Path) -> Iterator[Runs]:
-    """Reads the log of a region, and the zone's runs that follow."""
+def batches(directory: Path) -> Iterator[Batches]:
+    """Reads the log of a region, and the zone's batches that follow."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
         genuine = exported(federation)
         with region_from_before(federation):
             commits = asyncio.run(_log_of(federation))
-        yield Runs(federation, commits, genuine)
+        yield Batches(federation, commits, genuine)
 
 
-class Runs:
-    """Runs that a zone sends to its region."""
+class Batches:
+    """Batches that a zone sends to its region."""
 
     def __init__(self, federation: LocalFederation, commits: list[bytes], genuine: bytes) -> None:
         region, zone = federation.plan(REGION), federation.plan(ZONE)
@@ -68,54 +68,54 @@ class Runs:
         self._root_key = _root_of(federation)
         self._commits = commits
         self._state = self._replayed()
-        self.originals = [run.SerializeToString() for run in self._following(genuine)]
+        self.originals = [batch.SerializeToString() for batch in self._following(genuine)]
 
     def crafted(self) -> Iterator[bytes]:
-        """Returns runs with other names, numbers and signatures than the events were signed with."""
+        """Returns batches with other names, numbers and signatures than the events were signed with."""
         stranger = Ed25519Signer.generate()
         for original in self.originals:
-            run = event_pb2.Run.FromString(original)
+            batch = event_pb2.EventBatch.FromString(original)
             for spoil in (_renamed, _other_lane, _renumbered, _without_last, _event_twice):
-                wrong = event_pb2.Run()
-                wrong.CopyFrom(run)
+                wrong = event_pb2.EventBatch()
+                wrong.CopyFrom(batch)
                 spoil(wrong)
                 yield wrong.SerializeToString()
                 yield _signed_again(wrong, stranger, wrong.signature.key_id)
                 yield _signed_again(wrong, stranger, stranger.key_id)
-            yield _signed_again(run, stranger, run.signature.key_id)
-            own = event_pb2.Run()
-            own.CopyFrom(run)
+            yield _signed_again(batch, stranger, batch.signature.key_id)
+            own = event_pb2.EventBatch()
+            own.CopyFrom(batch)
             own.stream.controller = self._identity.controller
             yield _signed_again(own, self._zone_key, self._signer.key_id)
             yield _signed_again(own, self._zone_key, self._zone_key.key_id)
         chance = random.Random(len(self.originals))
         for number in range(FIELDS_SPOILED):
-            run = event_pb2.Run.FromString(self.originals[number % len(self.originals)])
-            _spoil_field(chance, run)
-            yield run.SerializeToString()
+            batch = event_pb2.EventBatch.FromString(self.originals[number % len(self.originals)])
+            _spoil_field(chance, batch)
+            yield batch.SerializeToString()
         yield b""
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         """Compares stream, numbers, events and signature. Unknown fields have no meaning."""
         try:
-            return _said(event_pb2.Run.FromString(data)) == _said(event_pb2.Run.FromString(original))
+            return _said(event_pb2.EventBatch.FromString(data)) == _said(event_pb2.EventBatch.FromString(original))
         except DecodeError:
             return False
 
     def take(self, data: bytes) -> str:
         """Returns the reason, or ACCEPTED if an event took effect."""
         try:
-            run = event_pb2.Run.FromString(data)
+            batch = event_pb2.EventBatch.FromString(data)
         except DecodeError:
             return "NO_MESSAGE"
         wall_ms = time.time_ns() // 1_000_000
         clock = HybridClock(self._state.clock)
         proposal = Proposal(self._state, self._identity, clock, self._signer, wall_ms)
         try:
-            result = proposal.receive(self._peer, run)
+            result = proposal.receive(self._peer, batch)
         except InvalidWrite:
             return "MALFORMED"
-        reason = self._why_refused(run) if result is ReceiveResult.QUARANTINED else result.value
+        reason = self._why_refused(batch) if result is ReceiveResult.QUARANTINED else result.value
         before = self.state()
         if not proposal.is_empty:
             built = proposal.build(os.urandom(16), "r1", 1)
@@ -123,19 +123,21 @@ class Runs:
         if self.state() != before:
             return "ACCEPTED"
         if result is ReceiveResult.ACCEPTED:
-            # The run waits for a key or a record that will never come. The next case needs the stream without it.
-            waits = self._state.streams[stream_from_message(run.stream)].waiting_reason
+            # The batch waits for a key or a record that will never come. The next case needs the stream without it.
+            waits = self._state.streams[stream_from_message(batch.stream)].waiting_reason
             self._state = self._replayed()
             return f"HELD_{waits}"
         return reason
 
-    def _why_refused(self, run: event_pb2.Run) -> str:
-        state, stream = self._state, stream_from_message(run.stream)
+    def _why_refused(self, batch: event_pb2.EventBatch) -> str:
+        state, stream = self._state, stream_from_message(batch.stream)
         head = StreamHead(state.received(stream), state.chain_hash(stream))
-        return check_received_run(self._peer, self._identity.origin, stream, run, head, state, None, wall_ms=0).reason
+        return check_received_batch(
+            self._peer, self._identity.origin, stream, batch, head, state, None, wall_ms=0
+        ).reason
 
     def is_genuine(self, original: bytes) -> bool:
-        """Applies the run, and restores the state."""
+        """Applies the batch, and restores the state."""
         outcome = self.take(original)
         self._state = self._replayed()
         return outcome == "ACCEPTED"
@@ -165,14 +167,14 @@ class Runs:
             state.apply(commit.offset, commit)
         return state
 
-    def _following(self, genuine: bytes) -> Iterator[event_pb2.Run]:
-        """Returns the first missing run of each of the zone's streams."""
+    def _following(self, genuine: bytes) -> Iterator[event_pb2.EventBatch]:
+        """Returns the first missing batch of each of the zone's streams."""
         seen = set()
         for content in BundleReader(BytesIO(genuine), _Believed()).contents():
-            for run in content.runs:
-                stream = stream_from_message(run.stream)
-                if stream not in seen and run.first_sequence == self._state.received(stream) + 1:
-                    yield run
+            for batch in content.batches:
+                stream = stream_from_message(batch.stream)
+                if stream not in seen and batch.first_sequence == self._state.received(stream) + 1:
+                    yield batch
                 seen.add(stream)
 
 
@@ -198,35 +200,35 @@ def _root_of(federation: LocalFederation) -> bytes:
     return bytes.fromhex(next(x.split('"')[1] for x in lines if x.startswith("root_public_key")))
 
 
-def _said(run: event_pb2.Run) -> object:
+def _said(batch: event_pb2.EventBatch) -> object:
     return (
-        run.stream.domain,
-        run.stream.controller,
-        run.stream.incarnation,
-        run.stream.lane,
-        run.first_sequence,
-        list(run.events),
-        run.signature.sequence,
-        run.signature.chain_hash,
-        run.signature.key_id,
-        run.signature.value,
+        batch.stream.domain,
+        batch.stream.controller,
+        batch.stream.incarnation,
+        batch.stream.lane,
+        batch.first_sequence,
+        list(batch.events),
+        batch.signature.sequence,
+        batch.signature.chain_hash,
+        batch.signature.key_id,
+        batch.signature.value,
     )
 
 
-def _spoil_field(chance: random.Random, run: event_pb2.Run) -> None:
-    events = list(run.events)
+def _spoil_field(chance: random.Random, batch: event_pb2.EventBatch) -> None:
+    events = list(batch.events)
     match chance.randrange(5):
         case 0:
             at = chance.randrange(len(events))
-            run.events[at] = mutated(chance, events[at], events)
+            batch.events[at] = mutated(chance, events[at], events)
         case 1:
-            run.signature.value = mutated(chance, run.signature.value, events)
+            batch.signature.value = mutated(chance, batch.signature.value, events)
         case 2:
-            run.signature.chain_hash = mutated(chance, run.signature.chain_hash, events)
+            batch.signature.chain_hash = mutated(chance, batch.signature.chain_hash, events)
         case 3:
-            run.signature.key_id = _spoiled_text(chance, run.signature.key_id)
+            batch.signature.key_id = _spoiled_text(chance, batch.signature.key_id)
         case _:
-            run.stream.controller = _spoiled_text(chance, run.stream.controller)
+            batch.stream.controller = _spoiled_text(chance, batch.stream.controller)
 
 
 def _spoiled_text(chance: random.Random, text: str) -> str:
@@ -234,37 +236,37 @@ def _spoiled_text(chance: random.Random, text: str) -> str:
     return mutated(chance, data, [data]).decode(errors="replace")
 
 
-def _renamed(run: event_pb2.Run) -> None:
-    run.stream.domain = REGION
+def _renamed(batch: event_pb2.EventBatch) -> None:
+    batch.stream.domain = REGION
 
 
-def _other_lane(run: event_pb2.Run) -> None:
-    is_audit = run.stream.lane == stream_pb2.LANE_AUDIT
-    run.stream.lane = stream_pb2.LANE_CONTROL if is_audit else stream_pb2.LANE_AUDIT
+def _other_lane(batch: event_pb2.EventBatch) -> None:
+    is_audit = batch.stream.lane == stream_pb2.LANE_AUDIT
+    batch.stream.lane = stream_pb2.LANE_CONTROL if is_audit else stream_pb2.LANE_AUDIT
 
 
-def _renumbered(run: event_pb2.Run) -> None:
-    run.first_sequence += 1
-    run.signature.sequence += 1
+def _renumbered(batch: event_pb2.EventBatch) -> None:
+    batch.first_sequence += 1
+    batch.signature.sequence += 1
 
 
-def _without_last(run: event_pb2.Run) -> None:
-    del run.events[-1]
-    run.signature.sequence -= 1
+def _without_last(batch: event_pb2.EventBatch) -> None:
+    del batch.events[-1]
+    batch.signature.sequence -= 1
 
 
-def _event_twice(run: event_pb2.Run) -> None:
-    run.events.append(run.events[-1])
-    run.signature.sequence += 1
+def _event_twice(batch: event_pb2.EventBatch) -> None:
+    batch.events.append(batch.events[-1])
+    batch.signature.sequence += 1
 
 
-def _signed_again(run: event_pb2.Run, signer: Ed25519Signer, key_id: str) -> bytes:
-    """Returns the run with a valid chain and signature for its events, under any key id."""
-    stream = stream_from_message(run.stream)
-    wrong = event_pb2.Run()
-    wrong.CopyFrom(run)
+def _signed_again(batch: event_pb2.EventBatch, signer: Ed25519Signer, key_id: str) -> bytes:
+    """Returns the batch with a valid chain and signature for its events, under any key id."""
+    stream = stream_from_message(batch.stream)
+    wrong = event_pb2.EventBatch()
+    wrong.CopyFrom(batch)
     wrong.signature.CopyFrom(
-        sign_chain(signer, stream, run.signature.sequence, extend_chain(chain_start(stream), run.events))
+        sign_chain(signer, stream, batch.signature.sequence, extend_chain(chain_start(stream), batch.events))
     )
     wrong.signature.key_id = key_id
     return wrong.SerializeToString()
