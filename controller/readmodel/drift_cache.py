@@ -23,7 +23,6 @@ from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.report import list_failed_targets
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
-from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies
@@ -34,6 +33,7 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.component_views import ComponentVersions
 from controller.fleet.twin.drift import NodeDrift
+from controller.fleet.twin.drift_onset import find_drift_onset
 from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import NEVER

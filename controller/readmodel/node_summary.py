@@ -27,7 +27,6 @@ from controller.fleet.assignment.redundancy_groups import has_serving_component
 from controller.fleet.assignment.report import LatestReport
 from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
-from controller.fleet.drift_onset import get_step_times_ms
 from controller.fleet.held_reports import select_latest_report
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
@@ -53,6 +52,7 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.connectivity import get_recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.drift_onset import get_step_times_ms
 from controller.fleet.twin.measurements import clear_measurements, hash_report, is_measured, remove_invalid_measurements
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults

@@ -18,11 +18,11 @@ from controller.features.attention.node_check import (
     node_check,
 )
 from controller.fleet.attention.rules import Severity
-from controller.fleet.drift_onset import find_drift_onset, get_step_times_ms, limit_violations
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES
 from controller.fleet.state_view import optional_ms, summarize_names
 from controller.fleet.twin.component_drift import DriftObject
 from controller.fleet.twin.drift import WEIGHTS
+from controller.fleet.twin.drift_onset import find_drift_onset, get_step_times_ms, limit_violations
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import DESIRED_STATE

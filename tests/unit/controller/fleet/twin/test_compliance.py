@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
+from controller.fleet.twin.drift_onset import find_drift_onset
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2
 from tests.federation_fixture import ROOT, MemoryController
