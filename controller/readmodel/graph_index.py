@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.edges import RELATIONSHIPS, DeclaredEdges, get_declared_edge, load_declared_edges
+from controller.fleet.graph.edges import RELATIONSHIPS, DeclaredEdges, get_declared_edge, load_declared_edges
 from controller.fleet.state_view import get_resource_name
 from controller.readmodel.changes import Changes
 from federation.events.aspects import RETIREMENT

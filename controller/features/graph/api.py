@@ -18,12 +18,12 @@ from controller.features.graph.health import fill_health
 from controller.features.graph.outlined import OutlinedGraph, check_outline
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
-from controller.fleet.edges import get_declared_edge, load_declared_edges
+from controller.fleet.graph.edges import get_declared_edge, load_declared_edges
+from controller.fleet.graph.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints, make_vertex_name
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints, make_vertex_name
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import get_current_freshness
 from controller.rpc.graph_sources import DomainSource, RolloutSource

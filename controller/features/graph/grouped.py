@@ -16,8 +16,16 @@ from google.protobuf.message import Message
 from controller.features.graph.health import TYPES_WITH_HEALTH, UPLINK_HEALTH, HealthCondition, fill_health
 from controller.features.graph.outline import Entry, Outline
 from controller.features.graph.reads import GraphReader
+from controller.fleet.graph.vertices import (
+    CONTROLLERS,
+    DOMAINS,
+    NODES,
+    Edge,
+    EdgeType,
+    make_vertex_name,
+    parse_vertex_id,
+)
 from controller.fleet.state_view import set_time
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, Edge, EdgeType, make_vertex_name, parse_vertex_id
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.grouping import Grouping
 from controller.readmodel.row_groups import Rows

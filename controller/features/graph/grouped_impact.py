@@ -13,7 +13,7 @@ from functools import partial
 from controller.features.graph.grouped import GroupedGraph
 from controller.features.graph.reads import DEPENDENCY_TYPES, MAX_DEPTH, propagates_failure
 from controller.features.graph.traversal import AffectedVertex, find_affected
-from controller.fleet.vertices import DOMAINS, NODES, Edge, EdgeType, make_vertex_name
+from controller.fleet.graph.vertices import DOMAINS, NODES, Edge, EdgeType, make_vertex_name
 from souverix.v1 import graph_pb2
 
 

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from controller.features.graph.topology import FleetTopology
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.edges import declaring_domain
+from controller.fleet.graph.edges import declaring_domain
+from controller.fleet.graph.vertices import CONTROLLERS, NODES, Edge, EdgeType, parse_vertex_id
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, get_subject_domains, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
-from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, parse_vertex_id
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from souverix.v1 import graph_pb2, lifecycle_pb2, node_pb2
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from controller.features.graph.statuses import DomainStatus
-from controller.fleet.vertices import DOMAINS, make_vertex_name
+from controller.fleet.graph.vertices import DOMAINS, make_vertex_name
 
 DOMAIN_GROUPS: Final = "domain-groups"
 

@@ -15,8 +15,8 @@ from controller.features.graph.outline import DOMAIN_GROUPS, Entry, Outline, Out
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.statuses import find_statuses
 from controller.features.graph.sync_links import PeerFinder, describe_sync_link
+from controller.fleet.graph.vertices import CONTROLLERS, DOMAINS, NODES, make_vertex_name, parse_vertex_id
 from controller.fleet.state_view import get_authority_table, set_time
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, make_vertex_name, parse_vertex_id
 from controller.readmodel.domain_summaries import DomainSummaries
 from controller.readmodel.row_groups import Rows, split_rows
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot

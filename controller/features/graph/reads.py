@@ -18,13 +18,8 @@ from controller.features.graph.traversal import (
     paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.edges import DeclaredEdges
-from controller.fleet.lifecycle.updates import display_lifecycle
-from controller.fleet.state_view import StateView, timestamp
-from controller.fleet.twin.connectivity import controller_mode, get_current_node_mode, unchanged_until_ms
-from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.last_known import is_report_current
-from controller.fleet.vertices import (
+from controller.fleet.graph.edges import DeclaredEdges
+from controller.fleet.graph.vertices import (
     COLLECTIONS,
     CONTROLLERS,
     DOMAINS,
@@ -36,6 +31,11 @@ from controller.fleet.vertices import (
     make_vertex_name,
     parse_vertex_id,
 )
+from controller.fleet.lifecycle.updates import display_lifecycle
+from controller.fleet.state_view import StateView, timestamp
+from controller.fleet.twin.connectivity import controller_mode, get_current_node_mode, unchanged_until_ms
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import is_report_current
 from controller.rpc.paging import Page, PageBudget, build_invalid_token_error, parse_page
 from controller.rpc.selection import NodeSelection
 from federation.errors import InvalidField, NotFound

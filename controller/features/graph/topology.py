@@ -11,11 +11,8 @@ from functools import cache
 from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
-from controller.fleet.edges import DeclaredEdges, declaring_domain
-from controller.fleet.state_view import StateView, committed_state, get_authority_table, get_subject_domains
-from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.twin.node import LocatedNode, find_node
-from controller.fleet.vertices import (
+from controller.fleet.graph.edges import DeclaredEdges, declaring_domain
+from controller.fleet.graph.vertices import (
     CONTROLLERS,
     DOMAINS,
     NODES,
@@ -27,6 +24,9 @@ from controller.fleet.vertices import (
     make_vertex_name,
     parse_vertex_id,
 )
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, get_subject_domains
+from controller.fleet.twin.domain import is_known_domain
+from controller.fleet.twin.node import LocatedNode, find_node
 from federation.events.aspects import LINK_STATE, NODE_SPEC
 from souverix.v1 import node_pb2
 

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
-from controller.fleet.vertices import Edge
+from controller.fleet.graph.vertices import Edge
 
 #: Maximum number of vertices in a result: more than a UI can display, but few enough to compute within a second.
 MAX_VERTICES = 10_000

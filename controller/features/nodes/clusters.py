@@ -12,9 +12,9 @@ from functools import cache
 import numpy as np
 
 from controller.auth.authorizer import DomainVisibility
-from controller.fleet.edges import declaring_domain
+from controller.fleet.graph.edges import declaring_domain
+from controller.fleet.graph.vertices import NODES, parse_vertex_id
 from controller.fleet.twin.domain import is_known_domain
-from controller.fleet.vertices import NODES, parse_vertex_id
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask
 from controller.replica.replica import Replica

@@ -10,10 +10,10 @@ from controller.auth.roles import Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
+from controller.fleet.graph.vertices import DOMAINS, NODES, edge_endpoints
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, allowed_transitions, get_lifecycle_stage
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
-from controller.fleet.vertices import DOMAINS, NODES, edge_endpoints
 from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from controller.fleet.vertices import Edge, EdgeType
+from controller.fleet.graph.vertices import Edge, EdgeType
 
 EdgesOf = Callable[[str], list[Edge]]
 

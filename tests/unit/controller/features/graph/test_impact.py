@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 
 from controller.features.graph.traversal import AffectedVertex, find_affected
-from controller.fleet.vertices import Edge
+from controller.fleet.graph.vertices import Edge
 from tests.unit.controller.features.graph.graphs import edge, inwards, outwards
 from tests.unit.controller.features.graph.random_graphs import EDGES
 

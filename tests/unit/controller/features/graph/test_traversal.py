@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.graph.traversal import find_neighborhood
-from controller.fleet.vertices import Edge
+from controller.fleet.graph.vertices import Edge
 from tests.unit.controller.features.graph.graphs import both_ways, edge, outwards
 from tests.unit.controller.features.graph.random_graphs import EDGES
 

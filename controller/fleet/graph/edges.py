@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from controller.fleet.graph.vertices import (
+    DECLARABLE_EDGE_TYPES,
+    DOMAINS,
+    Edge,
+    EdgeType,
+    edge_endpoints,
+    make_vertex_name,
+)
 from controller.fleet.state_view import StateView, committed_state, exists, get_resource_name
-from controller.fleet.vertices import DECLARABLE_EDGE_TYPES, DOMAINS, Edge, EdgeType, edge_endpoints, make_vertex_name
 from federation.events.aspects import RELATIONSHIP
 
 #: The collection that stores declared edges.
