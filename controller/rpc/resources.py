@@ -23,9 +23,9 @@ from controller.fleet.twin.fields import check_id, check_labels, check_text
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.admission.table import RULES
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
-from controller.rpc.rules.table import RULES
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import Handler, ServicePart
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response

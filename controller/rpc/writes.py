@@ -13,9 +13,9 @@ from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.state_view import StateView
 from controller.replica.replica import Replica
 from controller.replica.writes import ForwardedWriteResult, LocalWriteResult, WriteCall, WriteContext
+from controller.rpc.admission.severity_checks import ReviewNeeded
+from controller.rpc.admission.table import AdmissionChecker
 from controller.rpc.request_fields import check_enums
-from controller.rpc.rules.severity_checks import ReviewNeeded
-from controller.rpc.rules.table import AdmissionChecker
 from controller.rpc.template_checks import check_templates
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import AuthorityError, WrongState
@@ -46,7 +46,7 @@ async def write(
         domain: The domain whose master-of-record decides the write.
         resource: The resource name for the audit log.
         decide: Drafts the events, or raises a `FederationError` to reject the write. The events must then pass the
-            admission rules in `rules/table.py`.
+            admission rules in `admission/table.py`.
         fill_response: Populates the response from the state after the write.
         needs_authority: If False, the write is committed locally, regardless of the master-of-record.
 

@@ -34,11 +34,11 @@ from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
+from controller.rpc.admission.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.current_reads import require_current_domains
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate, paginate_in_slices, parse_page
-from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response

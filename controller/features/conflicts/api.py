@@ -17,10 +17,10 @@ from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.admission.table import RULES, aspects_to_check
 from controller.rpc.history import parse_as_of_time_ms, read_past_conflicts
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
-from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import check_templates

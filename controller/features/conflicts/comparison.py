@@ -40,8 +40,8 @@ from controller.fleet.twin.fields import (
 )
 from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
+from controller.rpc.admission.table import RULES
 from controller.rpc.history import HistoryReader, ReadLimitExceeded
-from controller.rpc.rules.table import RULES
 from federation.errors import InvalidWrite
 from federation.events.aspects import CONFLICT, DESIRED_STATE, DOMAIN_SPEC, EXISTENCE, NODE_SPEC, POLICY
 from federation.events.causality import CausalContext, covers, join, meet

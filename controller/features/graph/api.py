@@ -26,11 +26,11 @@ from controller.fleet.twin.fields import check_relationship
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import get_current_freshness
+from controller.rpc.admission.checks import endpoint_domains
 from controller.rpc.graph_sources import DomainSource, RolloutSource
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_all_past_records
 from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules.checks import endpoint_domains
 from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import NodeSelection, select_nodes
 from controller.sync.peer_view import PeerView

@@ -25,8 +25,8 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_text
 from controller.replica.node_rules import check_autonomy, check_etag
 from controller.replica.writes import WriteContext, audit_override
-from controller.rpc.rules.autonomy_checks import permissions_to_roll_out, permissions_to_run
-from controller.rpc.rules.freeze_checks import authorize_exception
+from controller.rpc.admission.autonomy_checks import permissions_to_roll_out, permissions_to_run
+from controller.rpc.admission.freeze_checks import authorize_exception
 from controller.rpc.services import ServicePart
 from controller.rpc.writes import write
 from federation.errors import InvalidField, NotFound, WrongState

@@ -21,10 +21,10 @@ from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.replica.blobs import BlobStore
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.replica import Replica
+from controller.rpc.admission.content_use import find_payload_use
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
 from controller.rpc.restricted_data import check_reader
-from controller.rpc.rules.content_use import find_payload_use
 from controller.rpc.services import ServicePart
 from controller.scheduling.token_bucket import TokenBucket
 from controller.sync.content.payload_authorizer import PayloadAuthorizer

@@ -14,7 +14,7 @@ import hatch_build
 from controller.auth.roles import Role
 from controller.readmodel.store.store import digest_merge_rules
 from controller.replica.pruning_worker import REPORTED_ASPECTS
-from controller.rpc.rules.table import CHECKS, RULES
+from controller.rpc.admission.table import CHECKS, RULES
 from federation.errors import NotFound
 from federation.events.aspects import DECLARED, JOB, POLICY
 from federation.events.chain import PRUNABLE_LANES

@@ -11,9 +11,9 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.roles import Role
 from controller.features.nodes.reads import NodeSelector
 from controller.fleet.revisions.history import PolicyHistory
+from controller.rpc.admission import approval_checks, freeze_checks, policy_checks
+from controller.rpc.admission.table import RULES, AdmissionRule
 from controller.rpc.blobs import BlobDownloads
-from controller.rpc.rules import approval_checks, freeze_checks, policy_checks
-from controller.rpc.rules.table import RULES, AdmissionRule
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted
 

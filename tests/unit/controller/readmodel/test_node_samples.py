@@ -18,7 +18,7 @@ from controller.fleet.supply.release_index import VersionClaim
 from controller.fleet.twin.domain import nodes_in
 from controller.readmodel import node_samples
 from controller.readmodel.node_samples import sample_policy_nodes
-from controller.rpc.rules import content_use
+from controller.rpc.admission import content_use
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState

@@ -14,7 +14,7 @@ from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
 from controller.features.nodes.writes import NodeWrites
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.rpc.rules.table import RULES, aspects_to_check
+from controller.rpc.admission.table import RULES, aspects_to_check
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
 from federation.events.aspects import (
     AUTHORITY,

@@ -23,8 +23,8 @@ from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMe
 from controller.fleet.desired.effective import effective_state, select_node_policies
 from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.rpc.admission import policy_checks
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules import policy_checks
 from federation.errors import WrongState
 from federation.events.aspects import (
     ARTIFACT,

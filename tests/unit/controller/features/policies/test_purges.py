@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from controller.fleet.desired.effective import effective_state
-from controller.rpc.rules.change import ProposalSnapshot
+from controller.rpc.admission.change import ProposalSnapshot
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2

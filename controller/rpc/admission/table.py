@@ -20,7 +20,7 @@ from controller.fleet.state_view import StateView, exists
 from controller.replica.node_rules import Permissions, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.rules import (
+from controller.rpc.admission import (
     approval_checks,
     autonomy_checks,
     freeze_checks,
@@ -32,8 +32,8 @@ from controller.rpc.rules import (
     severity_checks,
     supply_checks,
 )
-from controller.rpc.rules import checks as record_checks
-from controller.rpc.rules.change import ProposalSnapshot, RecordChange
+from controller.rpc.admission import checks as record_checks
+from controller.rpc.admission.change import ProposalSnapshot, RecordChange
 from federation.events.aspects import (
     ARTIFACT,
     COMMAND,

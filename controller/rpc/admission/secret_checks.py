@@ -6,7 +6,7 @@ from google.protobuf.message import Message
 
 from controller.fleet import recovery
 from controller.fleet.secret_history import build_secrets_record
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from controller.rpc.template_checks import find_configurations
 from federation.errors import InvalidWrite
 from federation.events.aspects import SECRETS_ADDED

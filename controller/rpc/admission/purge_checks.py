@@ -17,7 +17,7 @@ from controller.fleet.desired.software import describe_exposed_purge, stable_pol
 from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.state_view import exists, get_resource_name
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from souverix.settings.applications import PURGED

@@ -14,7 +14,7 @@ from controller.fleet.commands.messages import changes_node
 from controller.fleet.desired.change_rules import ConstraintLevel, check_levels, get_inherited_freezes
 from controller.fleet.domain_rules import path_to
 from controller.fleet.state_view import StateView
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from souverix.internal.v1 import records_pb2
 
 #: The role required to override a domain's freezes.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.fleet.revisions.edits import describe_unstaged_hold, draft_revision
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.state_view import get_resource_name
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.errors import ManualChangeProtected
 from federation.events.aspects import POLICY_HISTORY
 from federation.events.identifiers import Key

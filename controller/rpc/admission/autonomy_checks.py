@@ -21,9 +21,9 @@ from controller.fleet.lifecycle.stages import LifecycleStage, get_lifecycle_stag
 from controller.fleet.revisions.history import PolicyHistory
 from controller.fleet.state_view import exists
 from controller.replica.node_rules import OPERATE, POLICIES, VERSIONS, Permissions, check_autonomy
-from controller.rpc.rules.change import RecordChange
-from controller.rpc.rules.checks import differs_except
-from controller.rpc.rules.revision_checks import history_before
+from controller.rpc.admission.change import RecordChange
+from controller.rpc.admission.checks import differs_except
+from controller.rpc.admission.revision_checks import history_before
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import records_pb2

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.errors import NotVerified
 
 

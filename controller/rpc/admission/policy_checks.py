@@ -44,7 +44,7 @@ from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import matches_version
 from controller.fleet.twin.domain import get_live_subtree
 from controller.readmodel.node_samples import sample_policy_nodes
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.scan import StateScan

@@ -13,7 +13,7 @@ from controller.fleet.domain_rules import find_approval_domain, find_domains_req
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import exists
 from controller.fleet.supply.release_index import matches_version
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE
 from souverix.internal.v1 import records_pb2

@@ -13,8 +13,8 @@ from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.platforms import release_contents, select_sbom
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.trust import effective_policy, has_severity_limit
-from controller.rpc.rules.change import RecordChange
-from controller.rpc.rules.revision_checks import history_before
+from controller.rpc.admission.change import RecordChange
+from controller.rpc.admission.revision_checks import history_before
 from federation.errors import SeverityLimitExceeded
 from federation.events.aspects import POLICY
 from souverix.v1 import artifact_pb2, rollout_pb2

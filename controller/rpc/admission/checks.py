@@ -15,7 +15,7 @@ from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, allow
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.replica.node_rules import require_node
-from controller.rpc.rules.change import RecordChange
+from controller.rpc.admission.change import RecordChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from souverix.internal.v1 import records_pb2

@@ -6,8 +6,8 @@ from controller.fleet.state_view import get_resource_name
 from controller.fleet.supply.platforms import format_platform, release_contents
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.release_index import VersionClaim, claim_subject
-from controller.rpc.rules.change import RecordChange
-from controller.rpc.rules.content_use import find_release_use
+from controller.rpc.admission.change import RecordChange
+from controller.rpc.admission.content_use import find_release_use
 from federation.errors import WrongState
 from federation.events.aspects import RELEASE_CLAIM
 from souverix.internal.v1 import records_pb2
