@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from controller.config.editing import with_settings
 from controller.config.referenced_files import KEY_DIRECTORY, list_referenced_files
 from controller.config.sections import ControllerConfig
+from controller.content.blobs import BlobStoreError
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd.executable import find_etcd
 from controller.eventlog.local_log import MEMBER_DIR
@@ -28,7 +29,6 @@ from controller.install.host import Installation, as_service_user, print_status,
 from controller.install.log_options import INSTALL_ETCD
 from controller.pki.credentials import read_credentials
 from controller.pki.key_store import KeyStore
-from controller.replica.blobs import BlobStoreError
 from controller.replica.configured_log import open_store
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2

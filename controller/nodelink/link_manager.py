@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.content.blobs import BlobStore
 from controller.fleet.attention.signals import StrayAgent
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
@@ -34,7 +35,6 @@ from controller.nodelink.staging import SuspendedReplays
 from controller.nodelink.stray_agents import StrayAgents
 from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.nodelink.trust_updates import TrustUpdates
-from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.node_rules import OPERATE
 from controller.replica.replica import Replica

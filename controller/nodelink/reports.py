@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 
+from controller.content.blobs import DIGEST_PATTERN, MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
+from controller.content.owners import ContentClaim
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.nodelink.budgets import NodeBudgets
@@ -35,9 +37,7 @@ from controller.nodelink.report_events import (
     get_latest_snapshot_sequences,
     sanitize_report,
 )
-from controller.replica.blobs import DIGEST_PATTERN, MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
 from controller.replica.journal import Journal
-from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES

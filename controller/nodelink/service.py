@@ -9,6 +9,7 @@ from contextlib import closing
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.content.blobs import BlobStore
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.state_view import exists, find_node_placement
 from controller.nodelink.incidents import is_isolated
@@ -16,7 +17,6 @@ from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session.agent_session import AgentSession
 from controller.nodelink.session_states import SessionState, SessionTrigger
-from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import SlicedScan

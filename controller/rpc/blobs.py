@@ -9,11 +9,11 @@ from functools import partial
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
+from controller.content.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
+from controller.content.content_feed import incomplete_reason
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import ContentNotCopied
 from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, iter_deleted_nodes
-from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
-from controller.replica.content_feed import incomplete_reason
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.restricted_data import check_reader

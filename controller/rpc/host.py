@@ -19,13 +19,13 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.config.moves import read_moves
+from controller.content.blobs import BlobStore
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import IncompleteBundle, ProviderKeysSignal, Signals, StrayAgent
 from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
-from controller.replica.blobs import BlobStore
 from controller.replica.compaction import LogCompactor
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica

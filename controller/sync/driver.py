@@ -13,12 +13,12 @@ from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import AccessDenied, DataRestricted, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.fleet.connectivity.peer_links import InSyncPeriod
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.replica.journal import CommitResult, Journal
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.downstream import DownstreamBatcher

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from controller.auth.caller import Caller
+from controller.content.blobs import BlobStore
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import InSyncPeriod, append_period, known_until_s
-from controller.replica.blobs import BlobStore
 from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets

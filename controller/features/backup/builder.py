@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from controller.config.referenced_files import ReferencedFile, list_referenced_files
+from controller.content.blobs import BlobStore, ChunkMissing
 from controller.eventlog.archive.archived_log import ArchivedLog, read_segment_commits
 from controller.eventlog.archive.directory import file_name
 from controller.eventlog.archive.segment import Segment, build_segment, encode_segment
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH, Head
-from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from souverix.formats.backup.encryption import create_encryptor

@@ -13,10 +13,10 @@ from typing import BinaryIO
 import click
 
 from controller.config.sections import ConfigError
+from controller.content.blobs import BlobStoreError
 from controller.eventlog.errors import LogError
 from controller.features.backup.drill import run_test_restore
 from controller.features.backup.restoring import RestoreRejected, format_backup_summary
-from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.keys import read_key
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader

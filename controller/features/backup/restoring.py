@@ -17,6 +17,7 @@ from pathlib import Path
 from controller.config import moves
 from controller.config.referenced_files import KEY_DIRECTORY, MOVES_SETTING, ReferencedFile, list_referenced_files
 from controller.config.sections import ControllerConfig
+from controller.content.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BYTES
@@ -24,7 +25,6 @@ from controller.eventlog.errors import LogCorrupt, Trimmed
 from controller.eventlog.port import Head
 from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.readmodel.store.connections import StoreInUse
-from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
 from controller.replica.continuity import IncarnationFile, get_last_seen_head_file
 from souverix.formats.backup.layout import BLOBS, CONFIGURATION, FILES, LOG, MAX_OWNERS_BYTES, OWNERS, PAYLOADS

@@ -15,12 +15,12 @@ from pathlib import Path
 
 from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.content.blobs import BlobStore
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
-from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import get_controller_id_for_domain

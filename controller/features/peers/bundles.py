@@ -17,6 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
+from controller.content.blobs import BlobStore
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import DataRestricted, JournalError, ServiceError, partial_write
 from controller.eventlog.errors import LogError
 from controller.features.peers.review.pauses import ImportPauses
@@ -26,9 +28,7 @@ from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.decisions import RolloutId
 from controller.nodelink.gauges import GaugePublisher
-from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import ServicePart

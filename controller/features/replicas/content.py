@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 
 from controller.auth.caller import Caller
+from controller.content.blobs import BlobStore, ChunkMissing, InvalidChunk
+from controller.content.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ContentReplicationSignal
 from controller.readmodel.store.snapshots import SnapshotError
-from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
-from controller.replica.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import ServicePart

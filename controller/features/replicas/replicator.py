@@ -16,13 +16,13 @@ from typing import Any
 
 import grpc
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.content_feed import Item
 from controller.eventlog.errors import LogError
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY
 from controller.readmodel.store.snapshots import LocalStore, SnapshotError
-from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.content_feed import Item
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import REPLAY_READ_BYTES, Replica
 from controller.scheduling.tasks import cancel_and_wait

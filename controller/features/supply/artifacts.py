@@ -13,6 +13,8 @@ import grpc
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
+from controller.content.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
+from controller.content.owners import OwnerIndex
 from controller.errors.exceptions import ServiceError
 from controller.features.supply.fields import check_artifact_spec, check_envelope, check_envelopes, check_supply_policy
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
@@ -28,8 +30,6 @@ from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
-from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
-from controller.replica.owners import OwnerIndex
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods

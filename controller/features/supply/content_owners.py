@@ -6,8 +6,8 @@ import contextlib
 import logging
 from concurrent.futures import Future
 
-from controller.replica.blobs import BlobStore, chunk_digests
-from controller.replica.owners import ContentClaim
+from controller.content.blobs import BlobStore, chunk_digests
+from controller.content.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import INVENTORY
 from federation.state.applied import AppliedCommit

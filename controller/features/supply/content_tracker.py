@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from controller.content.blobs import BlobStore, chunk_digests
+from controller.content.content_feed import incomplete_reason
 from controller.fleet.state_view import exists
 from controller.fleet.supply.content_access import get_referenced_blobs, get_referenced_digests
-from controller.replica.blobs import BlobStore, chunk_digests
-from controller.replica.content_feed import incomplete_reason
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.sync.content.payload_authorizer import PayloadAuthorizer

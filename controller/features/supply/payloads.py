@@ -13,13 +13,13 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_for_request
+from controller.content.blobs import BlobStore
+from controller.content.content_feed import incomplete_reason
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
 from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.other_releases import find_delta_base_digests
-from controller.replica.blobs import BlobStore
-from controller.replica.content_feed import incomplete_reason
 from controller.replica.replica import Replica
 from controller.rpc.admission.content_use import find_payload_use
 from controller.rpc.audited_calls import audit_or_log

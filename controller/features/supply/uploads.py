@@ -8,10 +8,10 @@ import grpc
 from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
+from controller.content.owners import ContentClaim, OwnerIndex
 from controller.errors.exceptions import ServiceError
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
-from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
 

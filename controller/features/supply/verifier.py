@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
+from controller.content.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_STORED, ImageChainVerifier
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
@@ -30,7 +31,6 @@ from controller.fleet.supply.policy_evaluator import (
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification
-from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms

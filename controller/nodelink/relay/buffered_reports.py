@@ -9,6 +9,8 @@ from __future__ import annotations
 from functools import partial
 
 from controller.auth.client_identity import get_current_client
+from controller.content.blobs import BlobStoreError
+from controller.content.owners import ContentClaim
 from controller.fleet.attestation.bindings import read_active_binding, tls_key_hash
 from controller.fleet.state_view import NodePlacement
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
@@ -26,9 +28,7 @@ from controller.nodelink.report_events import (
 )
 from controller.nodelink.reports import LinkProtocolError, get_inventory_chunk_digests
 from controller.nodelink.staging import BacklogViolation, StagedBacklog, build_backlog_evidence
-from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
-from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from federation.errors import InvalidWrite
 from federation.events.aspects import LINK_STATE

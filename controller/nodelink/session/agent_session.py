@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from controller.auth.client_identity import get_current_client
+from controller.content.blobs import BlobStoreError
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.state_view import NodePlacement
@@ -46,7 +47,6 @@ from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.scheduled_connections import answer_leave_request, connect_interval_s
 from controller.nodelink.session.signed_frames import SignedFrameVerifier
 from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
-from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite

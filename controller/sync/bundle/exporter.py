@@ -11,9 +11,9 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.owners import ContentClaim
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
-from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection

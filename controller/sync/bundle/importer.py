@@ -21,10 +21,10 @@ from typing import NamedTuple
 import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import ServiceError
-from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.journal import CommitResult
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import open_in_thread, run_uninterrupted
 from controller.sync.bundle.authentication import open_bundle

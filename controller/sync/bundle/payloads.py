@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
+from controller.content.owners import ContentClaim
 from controller.fleet.supply.platforms import get_required_payloads
-from controller.replica.owners import ContentClaim
 from controller.sync.bundle.required_content import ReleaseContent
 from federation.errors import NotFound
 from souverix.payloads.errors import PayloadError, PayloadNotFound

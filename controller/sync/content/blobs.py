@@ -22,11 +22,11 @@ from operator import attrgetter
 
 from google.protobuf.message import DecodeError
 
+from controller.content.blobs import BlobStore, BlobStoreError, chunk_digests
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import DataRestricted
 from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, read_inventories
-from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.children import get_child_controllers
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.turns import Turns
 from controller.sync.child_budgets import ChildBudgets

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
+from controller.content.owners import ContentClaim, OwnerIndex
 from controller.fleet.supply.content_access import can_access_content
-from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadUnavailable

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from controller.replica.content_feed import ContentFeed, Item
+from controller.content.content_feed import ContentFeed, Item
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD, ContentKind
 from souverix.payloads.deltas import DeltaPayloads

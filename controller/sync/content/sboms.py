@@ -14,9 +14,9 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import DataRestricted
-from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.content.blobs import MAX_IN_FLIGHT

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from controller.content.blobs import BlobStore, BlobStoreError, chunk_digests
+from controller.content.owners import ContentClaim
 from controller.fleet.state_view import exists
 from controller.fleet.supply.content_access import MAX_SBOM_BYTES, can_access_content
-from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from federation.events.aspects import ARTIFACT
 from federation.events.codec import Write

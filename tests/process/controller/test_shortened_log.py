@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from controller.config.sections import LogSection
+from controller.content.blobs import BlobStore
 from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.restoring import restore, verify_backup
-from controller.replica.blobs import BlobStore
 from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader

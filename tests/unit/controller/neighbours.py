@@ -25,9 +25,9 @@ from google.protobuf.message import Message
 
 from controller.auth.methods import API_MODULES
 from controller.config.sections import AccessSection
-from controller.replica.blobs import BlobStore
+from controller.content.blobs import BlobStore
+from controller.content.owners import ContentClaim
 from controller.replica.journal import RebuildRequired
-from controller.replica.owners import ContentClaim
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from controller.content import content_feed
 from controller.features.advisories.feeds.archives import InvalidFeedFile
 from controller.features.advisories.feeds.ecosystem_tracker import EcosystemTracker
 from controller.features.advisories.feeds.fetching import FeedFetcher, FeedPeer, Request, find_packs
@@ -23,7 +24,6 @@ from controller.features.advisories.feeds.pack_service import FeedPackService
 from controller.features.advisories.feeds.states import compute_feed_digest
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
-from controller.replica import content_feed
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from controller.sync.content.stored_sboms import DeclaredSbom

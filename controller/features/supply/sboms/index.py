@@ -21,6 +21,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.owners import ContentClaim
 from controller.features.supply.sboms.exposure import INVALID, NO_SBOM, NOT_MEASURED, NOT_READ, NodeDocuments
 from controller.features.supply.sboms.lineage import LineageRecorder, SbomObservation
 from controller.features.supply.sboms.pending_nodes import NodeGroup, PendingNodes
@@ -39,8 +41,6 @@ from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.blob_groups import read_shared_inventories
 from controller.readmodel.row_groups import Rows, split_rows
-from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.work_queue import WorkQueue

@@ -14,8 +14,8 @@ import pytest
 
 from controller.app import assemble
 from controller.config.file import load_config
+from controller.content import content_feed
 from controller.features.replicas import replicator
-from controller.replica import content_feed
 from controller.rpc.host import Host
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2

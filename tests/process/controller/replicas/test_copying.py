@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.content.owners import ContentClaim
 from controller.eventlog.archive import archived_log
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.features.attention.probe import ProbeContext
@@ -19,7 +20,6 @@ from controller.features.replicas import content
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
-from controller.replica.owners import ContentClaim
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.errors import InsufficientSpace
 from souverix.trust.channels import ClientTls
@@ -64,7 +64,7 @@ async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
         await upload(stub, data)
     await replicas.stop("r2")
     with monkeypatch.context() as patched:
-        patched.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0)
+        patched.setattr("controller.content.content_feed.FOLLOWER_TIMEOUT_S", 0)
         for data in (b"deleted", b"uploaded again"):
             await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
         for data in (b"uploaded again", b"new"):
@@ -120,7 +120,7 @@ async def test_blob_writes_do_not_wait_for_a_hung_replica_that_only_polls_for_pa
     second = await replicas.start("r2")
     await replicas.in_step("r1")
     monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
-    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0.9)
+    monkeypatch.setattr("controller.content.content_feed.FOLLOWER_TIMEOUT_S", 0.9)
     stub = replicas.stubs["r1"]
     uploading = asyncio.ensure_future(stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)])))
     await until(uploading.done, "the acknowledgement")

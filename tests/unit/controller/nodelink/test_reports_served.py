@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 import controller.nodelink.reports as under_test
+from controller.content.blobs import StoreFull
 from controller.nodelink.report_events import last_report_sequence
 from controller.nodelink.reports import (
     MAX_REPORT_BYTES,
@@ -17,7 +18,6 @@ from controller.nodelink.reports import (
     MAX_REQUESTED_CHUNKS,
     get_inventory_chunk_digests,
 )
-from controller.replica.blobs import StoreFull
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
@@ -200,8 +200,8 @@ async def test_inventory_and_later_reports_wait_for_its_chunks(served: Controlle
 async def test_an_inventory_waits_until_another_replica_has_its_chunks(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
-    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
+    monkeypatch.setattr("controller.content.content_feed.POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr("controller.content.content_feed.FOLLOWER_TIMEOUT_S", 3600)
     other, (agent, _) = Following(served.host.blobs.additions), await linked(served)
     await served.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
     await agent.report_version(1, "2.0")

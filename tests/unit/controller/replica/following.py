@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.replica.content_feed import ContentFeed
+from controller.content.content_feed import ContentFeed
 from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsResponse
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.replica.blobs import BlobStore
+from controller.content.blobs import BlobStore
 from federation.events.aspects import DOMAIN_SPEC, INVENTORY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest

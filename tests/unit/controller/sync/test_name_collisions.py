@@ -15,10 +15,10 @@ import grpc
 import pytest
 
 from controller.config.sections import ParentSection
+from controller.content.blobs import BlobStore
 from controller.fleet.state_view import exists
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger

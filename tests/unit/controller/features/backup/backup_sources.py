@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import BackupSection, ControllerConfig, ControllerSection, TrustSection
+from controller.content.blobs import BlobStore
 from controller.eventlog.port import NONCE_BYTES, Log
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.backup.builder import BackupSources
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from souverix.formats.backup.keys import format_recipient

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import BackupSection
+from controller.content.blobs import BlobStore
 from controller.features.backup import schedule
 from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.schedule import BackupSchedule
-from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore

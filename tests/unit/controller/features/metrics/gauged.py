@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from unittest.mock import Mock
 
+from controller.content.blobs import BlobStore
 from controller.features.access.monitoring import CertificateExpiry
 from controller.features.alerts.receivers import SupervisedExport
 from controller.features.attention.conditions import Condition
@@ -17,7 +18,6 @@ from controller.features.metrics.gauges import GaugeCollector
 from controller.features.rollouts.gauges import RolloutGauges
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import CertificateSignal, Signals
-from controller.replica.blobs import BlobStore
 from controller.sync.links import Links
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry

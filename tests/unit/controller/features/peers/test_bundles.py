@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from controller.replica.blobs import BlobStore
+from controller.content.blobs import BlobStore
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import MAX_PROPOSAL_BYTES, MAX_PROPOSALS_IN_FLIGHT
 from controller.sync.bundle.ledger import BundleLedger

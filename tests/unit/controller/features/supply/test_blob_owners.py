@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.replica.blobs import ChunkMissing
-from controller.replica.owners import ContentClaim
+from controller.content.blobs import ChunkMissing
+from controller.content.owners import ContentClaim
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from controller.content.blobs import BlobStore
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import BlobStore
 from controller.sync.bundle.dry_run import DryRun
 from controller.sync.bundle.exporter import ExportOptions, open_exporter
 from controller.sync.bundle.importer import BundleImporter

@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
+from controller.content.blobs import BlobStore, ChunkMissing
+from controller.content.owners import ContentClaim
 from controller.readmodel import blob_groups
-from controller.replica.blobs import BlobStore, ChunkMissing
-from controller.replica.owners import ContentClaim
 from controller.sync.content import blobs
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -131,8 +131,8 @@ async def test_event_whose_chunk_cannot_be_stored_is_acknowledged_once_space_is_
 async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
-    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
+    monkeypatch.setattr("controller.content.content_feed.POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr("controller.content.content_feed.FOLLOWER_TIMEOUT_S", 3600)
     zone, top = pair["zone"], pair["global"]
     other = Following(top.host.blobs.additions)
     stream = await observe(zone, "n1", b"one")

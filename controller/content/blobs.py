@@ -15,9 +15,9 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from controller.content.content_feed import ContentFeed, Item
+from controller.content.owners import ContentClaim, Ownership
 from controller.eventlog.disk import get_disk_space
-from controller.replica.content_feed import ContentFeed, Item
-from controller.replica.owners import ContentClaim, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files
 from souverix.trust.documents import sha256_digest

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from controller.content.blobs import MAX_CHUNK_BYTES, BlobStore, ChunkMissing, InvalidChunk, StoreFull
 from controller.eventlog.disk import DiskSpace
-from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, ChunkMissing, InvalidChunk, StoreFull
 from souverix.trust.documents import sha256_digest
 
 CHUNK = b"packages" * 100
@@ -103,7 +103,7 @@ async def test_no_partial_file_is_left(tmp_path: Path) -> None:
 async def test_limit_grows_with_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gib, store = 1024**3, BlobStore(tmp_path)
     space = DiskSpace(gib, 16 * gib, read_only=False)
-    monkeypatch.setattr("controller.replica.blobs.get_disk_space", lambda _: space)
+    monkeypatch.setattr("controller.content.blobs.get_disk_space", lambda _: space)
     monkeypatch.setattr(store, "size_bytes", lambda: 4 * gib)
     with pytest.raises(StoreFull):
         await store.put(sha256_digest(CHUNK), CHUNK)

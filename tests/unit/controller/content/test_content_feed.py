@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from controller.replica import content_feed
-from controller.replica.content_feed import ContentFeed, Item
+from controller.content import content_feed
+from controller.content.content_feed import ContentFeed, Item
 from tests.unit.controller.replica.following import Following
 
 

@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from controller.replica.content_feed import ContentFeed, Item
+from controller.content.content_feed import ContentFeed, Item
 from federation.events.identifiers import is_valid_id
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import is_digest
