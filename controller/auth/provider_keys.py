@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from souverix.dial.proxies import httpx_options
+from souverix.files import write_durably
 from souverix.formatting import quote_truncated
 from souverix.settings.addresses import is_private_url
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.tokens import MAX_ERROR_CHARS, MAX_KEYS_BYTES, TokenKeys, parse_keys, read_keys
 

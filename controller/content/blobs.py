@@ -18,10 +18,10 @@ from pathlib import Path
 from controller.content.content_feed import ContentFeed, Item
 from controller.content.owners import ContentClaim, Ownership
 from controller.eventlog.disk import get_disk_space
+from souverix.files import sync_directory, write_durably
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files
 from souverix.trust.documents import sha256_digest
-from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.v1 import observation_pb2
 
 #: Maximum size of a chunk, as defined by the node link's protocol.

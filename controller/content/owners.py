@@ -15,9 +15,9 @@ from typing import NamedTuple, TypeVar
 
 from controller.content.content_feed import ContentFeed, Item
 from federation.events.identifiers import is_valid_id
+from souverix.files import sync_directory
 from souverix.internal.v1 import content_pb2
 from souverix.payloads.files import is_digest
-from souverix.trust.durable_files import sync_directory
 
 T = TypeVar("T")
 

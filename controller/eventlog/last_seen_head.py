@@ -12,7 +12,7 @@ from pathlib import Path
 
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, Head, Log
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 
 @dataclass(frozen=True, slots=True)

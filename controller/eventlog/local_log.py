@@ -10,7 +10,7 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.encoding import decode_head
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import Head
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 #: Names of the local stores in `data_dir`.
 SQLITE_FILE, EMBEDDED_ETCD_DIR = "log.sqlite", "etcd"

@@ -21,8 +21,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controller.eventlog.etcd.access import TlsFiles
 from souverix.dial.proxies import parse_ip, split_host_port
+from souverix.files import write_durably
 from souverix.trust.certificates import to_pem
-from souverix.trust.durable_files import write_durably
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 

@@ -12,6 +12,7 @@ from controller.replica.genesis import create_genesis, create_later_genesis
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.rules.root_key_rotation import InvalidRootChain, RootChain
+from souverix.files import write_durably
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
@@ -25,7 +26,6 @@ from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
 from souverix.settings.commands import StrictCommand
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import Ed25519Verifier, is_encrypted, read_signing_key
 

@@ -44,11 +44,11 @@ from controller.pki.restore_proof import compute_restore_proof
 from controller.replica.continuity import IncarnationFile
 from controller.replica.data_format import check_data_format
 from souverix.diagnosis.service import Service, explain_unwritable
+from souverix.files import write_durably
 from souverix.formats.backup.layout import FILES
 from souverix.formats.backup.reader import BackupReader
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
-from souverix.trust.durable_files import write_durably
 
 
 @click.command("restore", cls=StrictCommand)

@@ -22,11 +22,11 @@ from cryptography import x509
 
 from controller.config.referenced_files import KEY_DIRECTORY, SHARED_KEYS_FILE
 from controller.pki.signing import Ed25519Signer
+from souverix.files import make_private_directory
 from souverix.pkcs11.keys import read_ca_key
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import parse_pem, to_pem
-from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import FilesUnusable, KeyUnreadable
 from souverix.trust.files import TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.keys import read_signing_key

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from federation.errors import InvalidField
 from federation.events.chain import compute_key_id
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import SigningKey, read_signing_key, to_pem
 

@@ -25,7 +25,7 @@ from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import StoreConnections
 from controller.replica.data_format import DATA_FORMAT, check_data_format
-from souverix.trust.durable_files import make_private_directory
+from souverix.files import make_private_directory
 
 _log = logging.getLogger(__name__)
 

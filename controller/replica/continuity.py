@@ -52,7 +52,7 @@ from controller.eventlog.sqlite_log import SqliteLog
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 #: Interval between last seen head updates. Each update costs an fsync, and a restore usually loses more than one second
 #: of commits.

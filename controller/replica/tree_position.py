@@ -16,7 +16,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 _log = logging.getLogger(__name__)
 

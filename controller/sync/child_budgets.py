@@ -16,7 +16,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.sync.driver import monotonic_ms, wall_ms
 from federation.sync.child_limits import ChildBudget, DataCategory, LimitMeasure, read_child_limit
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 from souverix.v1 import child_limit_pb2
 
 #: File in the data directory.

@@ -16,8 +16,8 @@ from controller.replica.replica import Replica
 from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
 from federation.sync.grants import Grant, GrantRejected, find_grant_blocker, lost_incarnation, verify_grant
+from souverix.files import write_durably
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from souverix.trust.durable_files import write_durably
 from souverix.v1.authority_pb2 import AuthorityRecord
 
 _log = logging.getLogger(__name__)

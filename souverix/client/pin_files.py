@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from souverix.client.contexts import SCHEDULE_FILE, Context, TlsMaterial
+from souverix.files import write_durably
 from souverix.trust.ca_pins import Anchor, CaPins, CaRef, DomainPin
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import CertificateRejected, Reason
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from typing import Any
 from souverix.diagnosis.findings import Finding, as_text
 from souverix.diagnosis.logs import MAX_LOG_BYTES, read_log_tail
 from souverix.diagnosis.redaction import Redaction
+from souverix.files import write_durably
 from souverix.settings.toml_file import read_toml
-from souverix.trust.durable_files import write_durably
 
 #: Maximum number of logs. At `MAX_LOG_BYTES` each, the bundle remains small enough to email.
 MAX_LOGS = 8

@@ -10,7 +10,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 FORMAT_FILE = "format"
 

@@ -14,6 +14,7 @@ from typing import Any, TextIO
 import click
 
 from souverix.agent.v1.join_pb2 import JoinTokenDetails
+from souverix.files import write_durably
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots
 from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
@@ -30,7 +31,6 @@ from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
 from souverix.settings.toml_file import read_toml
 from souverix.trust.certificates import fingerprint
-from souverix.trust.durable_files import write_durably
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.root_ca_rotation import must_renew
 from souverix.v1 import enrollment_pb2

@@ -17,12 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from souverix.files import write_durably
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadCorrupt, PayloadError
 from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, is_digest, run_disk_io
 from souverix.payloads.rebuilder import MAX_BASES, Rebuilder, find_delta_bases, run_codec
 from souverix.payloads.transfers import Payloads
-from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta
 
 #: The index file in the payload store's directory.

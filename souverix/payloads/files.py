@@ -22,8 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
+from souverix.files import sync_directory
 from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadNotFound
-from souverix.trust.durable_files import sync_directory
 
 #: Chunk size for reading and sending payloads. Agents accept messages of up to 1 MiB.
 CHUNK_BYTES = 512 * 1024

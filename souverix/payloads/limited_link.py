@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from souverix.files import write_durably
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadPostponed
 from souverix.payloads.files import PayloadChunks, run_disk_io
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
-from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta
 
 #: The usage file in a controller's data directory, or in an agent's or relay's state directory.

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
+from souverix.files import write_durably
 from souverix.trust.anchors import build_anchor, get_ca_refs
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
@@ -33,7 +34,6 @@ from souverix.trust.certificates import (
     to_pem,
     verify_chain,
 )
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable
 from souverix.trust.identity import Identity, get_domain_dns_name
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_key

@@ -28,7 +28,7 @@ from controller.eventlog.archive.segment import (
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt
-from souverix.trust.durable_files import list_temporary_files, sync_directory, write_durably
+from souverix.files import list_temporary_files, sync_directory, write_durably
 
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"

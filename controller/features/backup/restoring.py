@@ -27,10 +27,10 @@ from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
 from controller.replica.continuity import IncarnationFile, get_last_seen_head_file
+from souverix.files import write_durably
 from souverix.formats.backup.layout import BLOBS, CONFIGURATION, FILES, LOG, MAX_OWNERS_BYTES, OWNERS, PAYLOADS
 from souverix.formats.backup.reader import BackupMember, BackupReader
 from souverix.payloads.files import PARTIAL, RETAINED, PayloadStore, run_disk_io
-from souverix.trust.durable_files import write_durably
 from souverix.v1.backup_pb2 import Backup
 
 #: Called with the number of bytes that were read since the last call.

@@ -33,9 +33,9 @@ from controller.scheduling.steady_clock import utc_now
 from controller.scheduling.tasks import open_in_thread
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
+from souverix.files import sync_directory
 from souverix.formats.backup.keys import format_key_file
 from souverix.formats.backup.layout import ENCRYPTED_SUFFIX, PLAIN_SUFFIX, TIME_FORMAT, file_name
-from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import EncryptionKey
 

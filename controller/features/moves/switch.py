@@ -26,9 +26,9 @@ from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
+from souverix.files import make_private_directory, sync_directory, write_durably
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.internal.v1.records_pb2 import CertificateAuthority
-from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.moves import sign_notice

@@ -17,9 +17,9 @@ from controller.config.service import find_service
 from controller.eventlog.errors import LogError
 from controller.features.replicas.log_migration import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
+from souverix.files import sync_directory, write_durably
 from souverix.settings.addresses import join_host_port, parse_host
 from souverix.settings.commands import StrictCommand
-from souverix.trust.durable_files import sync_directory, write_durably
 
 #: Number of commits between progress messages (about ten seconds of work).
 PROGRESS_COMMITS = 50_000

@@ -27,7 +27,7 @@ from controller.eventlog.local_log import SQLITE_FILE, MovedLog, find_local_logs
 from controller.eventlog.port import Head, StoredLog
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_store
 from controller.replica.continuity import get_last_seen_head_file
-from souverix.trust.durable_files import sync_directory
+from souverix.files import sync_directory
 
 #: Suffix appended to the old store's name after the migration.
 MOVED_SUFFIX = ".moved"

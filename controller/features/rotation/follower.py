@@ -8,7 +8,7 @@ import logging
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.trust import has_rotated, read_root_trust, resolve_issuer_chain
 from controller.replica.replica import Replica
-from souverix.trust.durable_files import make_private_directory
+from souverix.files import make_private_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.root_ca_rotation import rechain_credentials, select_trusted_roots, write_credentials

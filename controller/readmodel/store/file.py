@@ -44,7 +44,7 @@ from federation.state.commands import CommandRows
 from federation.state.table import Aspects
 from federation.storage.checkpoint import INDEX_PAGE_PREFIX, CheckpointDelta
 from federation.storage.stored_writes import pack_aspects, pack_history, pack_write, unpack_history
-from souverix.trust.durable_files import sync_directory
+from souverix.files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
 SCHEMA_VERSION = 17

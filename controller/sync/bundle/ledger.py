@@ -20,8 +20,8 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
 from federation.sync.bundles import clamp_peer_positions
+from souverix.files import write_durably
 from souverix.internal.v1 import bundle_pb2, feeds_pb2, sync_pb2
-from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
 

@@ -15,12 +15,12 @@ from google.protobuf.message import DecodeError
 
 from controller.content.content_feed import ContentFeed, Item
 from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.files import sync_directory, write_durably
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD, ContentKind
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadNotFound
 from souverix.payloads.files import PayloadStore, is_digest, payload_file_name, run_disk_io
-from souverix.trust.durable_files import sync_directory, write_durably
 
 
 def sort_deletions_first(items: Iterable[Item]) -> list[Item]:

@@ -17,7 +17,7 @@ from souverix.cli.session import Session, Verbs
 from souverix.client import Context
 from souverix.client.contexts import ContextsFile, get_active_context_name
 from souverix.client.errors import BadInput
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 #: The context fields that contain file paths.
 _PATH_FIELDS = ("tls", "cert", "key", "ca", "token_file")

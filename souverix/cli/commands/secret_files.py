@@ -15,9 +15,9 @@ from souverix.cli.encryption import build_domain_encryptor, build_node_encryptor
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
+from souverix.files import write_durably
 from souverix.formatting import format_count
 from souverix.settings.options import option
-from souverix.trust.durable_files import write_durably
 from souverix.trust.secret_values import SecretPath
 
 

@@ -7,11 +7,11 @@ import shutil
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.helm.cluster import Cluster
 from souverix.node.helm.errors import CommandFailed, Unavailable
 from souverix.node.helm.objects import HOOK, Object, annotation_of
 from souverix.node.helm.ownership import owner_of
-from souverix.trust.durable_files import write_durably
 
 COMPONENT_LABEL = "souverix"
 """The label on Helm's release Secrets that names the component."""

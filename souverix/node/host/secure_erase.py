@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from souverix.trust.durable_files import sync_directory
+from souverix.files import sync_directory
 
 _BLOCK_BYTES: Final = 1024 * 1024
 

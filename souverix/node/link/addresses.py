@@ -9,11 +9,11 @@ from pathlib import Path
 
 from souverix.dial.learned_addresses import is_direct, learn_addresses
 from souverix.dial.routes import Route
+from souverix.files import write_durably
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.settings.addresses import Address
 from souverix.settings.declaration import from_table
-from souverix.trust.durable_files import write_durably
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
 ADDRESSES_FILE = "addresses.json"

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """Maximum size of a file read into memory. A record contains a few JSON-escaped configurations of up to 256 KiB."""

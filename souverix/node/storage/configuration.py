@@ -15,6 +15,7 @@ from pathlib import Path
 
 import rfc8785
 
+from souverix.files import list_temporary_files, write_durably
 from souverix.node.errors import CommandRejected, StateUnavailable
 from souverix.node.host.secure_erase import erase, replace_with_symlink
 from souverix.node.storage.declared_values import DeclaredValues
@@ -22,7 +23,6 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database
 from souverix.trust.canonical_json import canonical_object
 from souverix.trust.documents import Json, sha256_digest
-from souverix.trust.durable_files import list_temporary_files, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 

@@ -26,11 +26,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
+from souverix.files import make_private_directory
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.state_format import STATE_FORMAT, check_state_format
-from souverix.trust.durable_files import make_private_directory
 
 T = TypeVar("T")
 

@@ -17,6 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.ec import ECDH, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
+from souverix.files import sync_directory, write_durably
 from souverix.node.host.secure_erase import erase
 from souverix.node.logs import EventLog
 from souverix.node.storage import tmpfs
@@ -30,7 +31,6 @@ from souverix.node.storage.node_secrets import (
 )
 from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import TpmKey
-from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import SecretPath, decrypt_secrets, encrypt_secret, encryption_key_id, hpke_suite
 

@@ -18,6 +18,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from souverix.files import make_private_directory
 from souverix.node.errors import run_or_exit
 from souverix.node.logs import set_up_logs
 from souverix.node.storage.agent_files import AgentFiles
@@ -28,7 +29,6 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.reserve import DiskReserve
 from souverix.node.updates.work_directory import migrate_updater_files, migrate_verification_state
-from souverix.trust.durable_files import make_private_directory
 
 WITH_AGENT = "--with-agent"
 

@@ -17,13 +17,13 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.host.secure_erase import erase
 from souverix.node.updates.declaration import ComponentSettings, UpdaterServiceSettings
 from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.node.updates.updater import CallResult, run_updater
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, REMOVED
 from souverix.settings.declaration import from_table
-from souverix.trust.durable_files import write_durably
 
 #: The entries created by the `files` updater and by templates. Everything else is application data.
 _MANAGED_ENTRIES = (

@@ -17,11 +17,11 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
+from souverix.files import write_durably
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
 from souverix.settings.declaration import Rule, from_table, get_field_types, split_annotation
-from souverix.trust.durable_files import write_durably
 
 T = TypeVar("T")
 

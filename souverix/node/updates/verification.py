@@ -25,6 +25,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.pin_files import (
     OFFERED_FILE,
@@ -47,7 +48,6 @@ from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.settings.declaration import from_table
-from souverix.trust.durable_files import write_durably
 
 MAX_RECENT = 3
 """Number of releases that count as recently run: the active release and two predecessors."""

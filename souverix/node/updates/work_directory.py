@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from souverix.files import list_temporary_files, write_durably
 from souverix.node.host.secure_erase import erase, replace_with_symlink
 from souverix.node.storage import tmpfs
 from souverix.node.storage.agent_files import AgentFiles
@@ -24,7 +25,6 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIR
 from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS
-from souverix.trust.durable_files import list_temporary_files, write_durably
 
 if TYPE_CHECKING:
     from souverix.node.updates.config_files.secret_directory import SecretDirectory

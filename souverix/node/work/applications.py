@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.errors import UpdateFailed
 from souverix.node.updates.declaration import (
     APPLICATION_FILE,
@@ -17,7 +18,6 @@ from souverix.node.updates.declaration import (
     list_applications,
 )
 from souverix.settings.applications import MAX_APPLICATIONS, REMOVALS
-from souverix.trust.durable_files import write_durably
 
 
 class ApplicationNames:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from souverix.diagnosis.logs import read_log_tail
+from souverix.files import write_durably
 from souverix.node.errors import CommandRejected, DiskUnwritable
 from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.trust.durable_files import write_durably
 
 BLOB_NAME = "logs"
 MEDIA_TYPE = "application/gzip"

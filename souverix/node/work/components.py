@@ -17,6 +17,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TypeVar
 
+from souverix.files import write_durably
 from souverix.node.clock import timestamp, wait_for_any
 from souverix.node.errors import ChangeWithdrawn, DiskUnwritable, StateUnavailable, UpdateFailed
 from souverix.node.logs import EventLog
@@ -36,7 +37,6 @@ from souverix.node.work.pins import verification_message
 from souverix.payloads.files import payload_file_name
 from souverix.settings.applications import PURGED, REMOVALS
 from souverix.trust.documents import document_to_struct, sha256_digest
-from souverix.trust.durable_files import write_durably
 from souverix.v1 import node_pb2
 
 T = TypeVar("T")

@@ -7,10 +7,10 @@ import secrets
 from dataclasses import replace
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.updater import RUN_VARIABLE, CallResult, kill_orphans, run_updater
-from souverix.trust.durable_files import write_durably
 
 
 class HookRunner:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.clock import timestamp
 from souverix.node.errors import DiskUnwritable
 from souverix.node.updates.pin_files import OFFERED_FILE, encode_rotations, parse_rotations
 from souverix.node.updates.records import Verification
 from souverix.trust.documents import message_digest
-from souverix.trust.durable_files import write_durably
 from souverix.v1.node_verification_pb2 import NodeVerification, PinRotations
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from souverix.agent.v1 import join_pb2
+from souverix.files import write_durably
 from souverix.formats.data_directory import FORMAT_FILE
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.node.clock import wait_for_any
@@ -40,7 +41,6 @@ from souverix.tasks import first_done
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2

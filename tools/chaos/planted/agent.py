@@ -6,10 +6,10 @@ import os
 from pathlib import Path
 from unittest.mock import patch
 
+from souverix.files import write_durably
 from souverix.node.main import main
 from souverix.node.updates.updater import CallResult
 from souverix.node.work.hooks import HookRunner
-from souverix.trust.durable_files import write_durably
 
 _call = HookRunner.call
 

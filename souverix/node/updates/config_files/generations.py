@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from souverix.files import list_temporary_files, write_durably
 from souverix.node.host.secure_erase import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import TemplateSources
@@ -31,7 +32,6 @@ from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, NODE_LABEL
 from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
 from souverix.templates.rendering import RendererFailed, render
-from souverix.trust.durable_files import list_temporary_files, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 

@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from itertools import islice
 from pathlib import Path
 
+from souverix.files import write_durably
 from souverix.node.logs import EventLog
 from souverix.node.storage import tmpfs
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -25,7 +26,6 @@ from souverix.node.updates.config_files.directory import (
     File,
     SecretFile,
 )
-from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 
 MAX_RESTARTS = 10

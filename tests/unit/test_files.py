@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 
 def test_file_is_replaced_only_if_overwriting_is_allowed(tmp_path: Path) -> None:
