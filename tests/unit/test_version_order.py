@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from univers.debian import Version as DebianVersion
 
 from controller.readmodel.filter_syntax import build_version_predicate
+from souverix.component_versions import explain_irreversible, is_downgrade, is_order_ambiguous
 from souverix.version_order import version_sort_key
-from souverix.versions import explain_irreversible, is_downgrade, is_order_ambiguous
 
 #: From /etc/os-release. With OpenShift 4.19, RHCOS adopted the version number of RHEL.
 RHCOS_4_18, RHCOS_4_19 = "418.94.202506251005-0", "9.6.20250530-0"

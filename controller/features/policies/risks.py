@@ -14,8 +14,8 @@ from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, get_value
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from souverix.component_versions import is_downgrade, is_order_ambiguous
 from souverix.internal.v1.assignment_pb2 import StepComponent
-from souverix.versions import is_downgrade, is_order_ambiguous
 
 
 class NodeUpdate:

@@ -37,9 +37,9 @@ from controller.fleet.supply.releases import NodeRelease, release_message
 from federation.errors import InvalidWrite
 from federation.events.aspects import LIFECYCLE
 from souverix.agent.v1 import action_pb2
+from souverix.component_versions import is_downgrade
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2
-from souverix.versions import is_downgrade
 
 #: How often to recheck conditions that do not depend on the time, such as a node's battery charge.
 RECHECK_INTERVAL_MS = 60_000

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from souverix.component_versions import explain_irreversible
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import artifact_pb2, node_pb2
-from souverix.versions import explain_irreversible
 
 #: Used as the source name instead of the node's own name, so that equivalent nodes can share cached results.
 OVERRIDE = "the node's override"

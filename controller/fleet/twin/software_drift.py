@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from controller.fleet.supply.installed import CORRUPT_DIGEST, ContentMatch, InstalledComponent, compare_content
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from souverix.component_versions import get_version_difference
 from souverix.v1 import drift_pb2
-from souverix.versions import get_version_difference
 
 #: The field reported as unknown when the version matches but the content cannot be checked.
 DIGEST_FIELD: Final = "digest"

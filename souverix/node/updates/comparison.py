@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from souverix.component_versions import explain_irreversible
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
 from souverix.node.updates.states import TRANSITIONS, StateOutcome, UpdateState
 from souverix.settings.applications import REMOVALS, REMOVED, is_updater_satisfied
-from souverix.versions import explain_irreversible
 
 MAX_HOURLY_REPEATS = 5
 """Maximum number of updates to the same target per hour. Prevents a restart loop when another tool keeps reverting the

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from controller.fleet.assignment.record import Step
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.agent.v1 import action_pb2
+from souverix.component_versions import explain_irreversible
 from souverix.v1 import node_pb2
-from souverix.versions import explain_irreversible
 from tests.simulation.rollouts.model import (
     APPLICATION,
     COMPONENTS,

@@ -21,7 +21,7 @@ from controller.fleet.revisions.history import histories_in, read_policy_history
 from controller.fleet.state_view import exists
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
-from souverix.versions import is_downgrade, is_order_ambiguous
+from souverix.component_versions import is_downgrade, is_order_ambiguous
 
 #: Maximum length of a zone patch's ID, leaving space for a numeric suffix within 63 characters.
 MAX_ID_PREFIX_LENGTH: Final = 56

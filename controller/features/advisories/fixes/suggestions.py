@@ -21,9 +21,9 @@ from controller.fleet.desired.release_review import ReviewedRelease
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
+from souverix.component_versions import is_downgrade
 from souverix.v1 import artifact_pb2, release_pb2
 from souverix.version_order import version_sort_key
-from souverix.versions import is_downgrade
 
 #: Maximum number of affected nodes examined to choose a command. Other nodes are sampled once these are fixed.
 SAMPLE_SIZE: Final = 20

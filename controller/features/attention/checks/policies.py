@@ -32,8 +32,8 @@ from controller.fleet.rollouts.local_control import iter_local_stops
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
+from souverix.component_versions import is_downgrade
 from souverix.v1 import attention_pb2
-from souverix.versions import is_downgrade
 
 #: Maximum number of secrets listed in a message.
 MAX_LISTED_SECRETS: Final = 3

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from souverix.component_versions import explain_irreversible, get_version_difference, is_downgrade, is_order_ambiguous
 from souverix.v1 import drift_pb2
 from souverix.version_order import read_version
-from souverix.versions import explain_irreversible, get_version_difference, is_downgrade, is_order_ambiguous
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
