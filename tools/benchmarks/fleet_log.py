@@ -14,7 +14,6 @@ from pathlib import Path
 from controller.config.file import load_config
 from controller.eventlog.port import Head, LeadershipLease, Log
 from controller.eventlog.sqlite_log import SqliteLog
-from controller.fleet.revisions.edits import write_policy
 from controller.pki.credentials import load_signer
 from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptStore
@@ -30,6 +29,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2
 from tools.benchmarks.fleet import NodeRecords, policies, region_of
 from tools.lab.federation import LocalFederation
+from tools.lab.policies import write_policy
 
 #: Nodes in one commit: about 1,100 events, less than the maximum of a proposal.
 NODES_A_COMMIT = 150

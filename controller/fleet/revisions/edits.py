@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from functools import partial
 from typing import Final
 
 from controller.fleet.domain_rules import find_approval_domain, path_to
@@ -13,7 +12,6 @@ from controller.fleet.revisions.history import (
     Revision,
     histories_in,
     parse_generation,
-    read_policy_history,
     spec_digest,
     with_snapshot,
 )
@@ -21,7 +19,6 @@ from controller.fleet.revisions.holds import Hold, read_fields
 from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
-from federation.writes.proposal import Proposal
 from souverix.internal.v1.records_pb2 import Existence
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
@@ -36,26 +33,6 @@ MAX_REVISIONS: Final = 100
 MAX_AUTHORS: Final = 64
 
 _MAX_UINT64: Final = 2**64 - 1
-
-
-def write_policy(
-    proposal: Proposal, owner: str, policy: str, spec: PolicySpec | None, *, principal: str, unconfirmed: bool = False
-) -> str:
-    """Creates, replaces or deletes a policy without validation, and returns its latest revision ID.
-
-    Args:
-        proposal: The commit being drafted.
-        owner: The policy's domain.
-        policy: The policy ID.
-        spec: The new spec, or None to delete the policy.
-        principal: The author of the edit.
-        unconfirmed: Whether the write is made under autonomy, without the master-of-record.
-    """
-    write = partial(proposal.write, principal=principal, unconfirmed=unconfirmed)
-    history, now_ms = read_policy_history(proposal, owner, policy), proposal.wall_ms
-    revision = draft_revision(proposal, write, history, spec, author=principal, now_ms=now_ms)
-    draft_spec(proposal, write, history, spec, now_ms)
-    return revision
 
 
 def draft_spec(

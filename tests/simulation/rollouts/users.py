@@ -12,7 +12,6 @@ from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.revisions.decisions import RolloutId, draft_local_resume, draft_resume, read_local_decisions
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
@@ -45,6 +44,7 @@ from tests.simulation.rollouts.model import (
     spec_of,
 )
 from tests.simulation.rollouts.nodes import Node
+from tools.lab.policies import write_policy
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts

@@ -11,7 +11,6 @@ from unittest.mock import patch
 import pytest
 
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
-from controller.fleet.revisions.edits import write_policy
 from controller.readmodel import live_columns
 from federation.events import aspects
 from federation.events.identifiers import Key
@@ -22,6 +21,7 @@ from tests.unit.controller.features.supply.sboms.running import HOST
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.lab.policies import write_policy
 
 NODE_COUNT = 120
 

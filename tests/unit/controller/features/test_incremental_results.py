@@ -20,7 +20,6 @@ from controller.features.rotation.status import report_key
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.log_rollback import rollback_record_key
 from controller.fleet.recovery import is_recovering
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.rollouts.domain_rollouts import DomainRollout, domain_rollouts_in
 from controller.fleet.trust import trust_key, trust_on_path
 from controller.fleet.twin.hops import Hop, get_link_key
@@ -46,6 +45,7 @@ from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
 from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tools.lab.policies import write_policy
 
 ZONES = ("a", "b")
 ACTIONS = ("declare", "policy", "start", "complete", "disconnect", "transfer", "take over", "zone write", "forge")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.fleet.revisions.edits import write_policy
 from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
+from tools.lab.policies import write_policy
 
 CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT
 

@@ -8,7 +8,6 @@ from typing import Any
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
@@ -22,6 +21,7 @@ from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.drift_steps import CORRECT, correct, declare_version, write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
+from tools.lab.policies import write_policy
 
 REPORT = domain_pb2.DRIFT_CORRECTION_REPORT
 QUIET_S = 0.3

@@ -8,7 +8,6 @@ from typing import Any
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.effective import effective_state
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.trust_score import fill_trust
@@ -36,6 +35,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tools.lab.policies import write_policy
 
 DOMAINS = (ROOT, "region-a", "edge-a1", "edge-a2")
 VERSIONS = ("", "1.4.6", "1.4.7", "v1.5.0", "1.5.0-rc.1", "souverix-rempart-1.4.7", "main")

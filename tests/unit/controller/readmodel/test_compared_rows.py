@@ -7,7 +7,6 @@ from unittest.mock import patch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.twin.node import find_node
 from controller.readmodel import live_columns
 from federation.events.aspects import EXISTENCE, PLACEMENT
@@ -19,6 +18,7 @@ from tests.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import DOMAINS, tree
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
+from tools.lab.policies import write_policy
 
 
 @examples(percent=15)

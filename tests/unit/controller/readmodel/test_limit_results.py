@@ -10,7 +10,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.fleet.drift_waivers import MEASURED_FIELD
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -22,6 +21,7 @@ from souverix.v1 import node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
 from tests.unit.controller.readmodel.fleets import tree
+from tools.lab.policies import write_policy
 
 NODES = ("nodes/a", "nodes/b", "nodes/c")
 MINUTE_MS = 60_000

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from controller.errors.exceptions import NodeIndexBehind
 from controller.fleet.desired.effective import get_policies_on_path, select_node_policies
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.supply.release_index import VersionClaim
 from controller.fleet.twin.domain import nodes_in
@@ -29,6 +28,7 @@ from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, tree
+from tools.lab.policies import write_policy
 
 
 class AssignedFleet(RandomFleet):

@@ -17,7 +17,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.history import Histories
@@ -44,6 +43,7 @@ from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 from tests.unit.controller.readmodel.store.opened import offer
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
+from tools.lab.policies import write_policy
 
 
 class Life:

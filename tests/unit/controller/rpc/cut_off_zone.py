@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from controller.auth.roles import Role
-from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.internal.v1 import records_pb2
@@ -16,6 +15,7 @@ from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.policies import write_policy
 from tools.lab.waiting import until
 
 ZONE = "zone-a"

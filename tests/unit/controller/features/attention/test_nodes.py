@@ -38,7 +38,6 @@ from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LifecycleStage
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
@@ -64,6 +63,7 @@ from souverix.trust.documents import document_to_struct
 from souverix.v1 import attestation_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2, reconnect_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, START_MS, root_controller
+from tools.lab.policies import write_policy
 
 NODE = "nodes/n1"
 HOUR_MS = 3_600_000

@@ -15,7 +15,6 @@ from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.assignment.record import read_assignment
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
@@ -61,6 +60,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
+from tools.lab.policies import write_policy
 from tools.lab.waiting import until
 
 #: A node ID that a 1 % wave of the tests' policy includes.

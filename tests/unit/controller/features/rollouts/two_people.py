@@ -10,7 +10,6 @@ from typing import Any
 
 from controller.config.sections import AccessSection
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, POLICY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -29,6 +28,7 @@ from souverix.v1 import (
 from tests.components import app, app_of, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
+from tools.lab.policies import write_policy
 from tools.lab.waiting import DEADLINE_S
 
 

@@ -18,7 +18,6 @@ from controller.fleet.assignment.stepping import StartResult, start_step
 from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.revisions import decisions
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history
 from controller.fleet.rollouts.controls import draft_policy_action
 from controller.fleet.rollouts.exceptions import exception_key
@@ -32,6 +31,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT, root_controller
+from tools.lab.policies import write_policy
 
 NODE, USER = "nodes/n1", "user:test"
 SOAK_MS = 60_000

@@ -9,7 +9,6 @@ import pytest
 from controller.fleet.assignment.desired_state import DesiredStates, MaintainedState
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.codec import ASPECTS
@@ -18,6 +17,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.components import APP, app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tools.lab.policies import write_policy
 
 #: 2026-03-01, at midnight.
 SUNDAY_MS = 1_772_323_200_000

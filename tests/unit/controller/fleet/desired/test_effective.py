@@ -3,11 +3,11 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.desired.effective import EffectiveState, effective_state, get_policy_to_follow
-from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.components import app, app_of
 from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tools.lab.policies import write_policy
 
 NODE = "nodes/n1"
 

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS, GaugeOutbox
 from controller.fleet.held_reports import find_held_report, find_latest_report
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.limit_acks import LimitAcks
 from controller.pki.signing import Ed25519Signer
@@ -35,6 +34,7 @@ from federation.storage.retention import SupersededEventFinder, can_prune_stream
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
 from tests.federation_fixture import START_MS, controller_below, root_controller
+from tools.lab.policies import write_policy
 
 ZONE, NODE = "zone", "nodes/n"
 HOUR_MS = 3_600_000

@@ -9,7 +9,7 @@ import pytest
 
 from controller.fleet.revisions import decisions
 from controller.fleet.revisions.decisions import RolloutId
-from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS, write_policy
+from controller.fleet.revisions.edits import EARLIER_REVISIONS, MAX_REVISIONS
 from controller.fleet.revisions.history import PolicyHistory, read_policy_history, read_revision
 from controller.fleet.rollouts.controls import draft_policy_action
 from federation.errors import NotFound, WrongState
@@ -18,6 +18,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
 from tests.components import app, app_of
 from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tools.lab.policies import write_policy
 
 OWNER = "region"
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from controller.fleet.revisions.decisions import draft_stop
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
@@ -15,6 +14,7 @@ from souverix.internal.v1 import records_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tools.lab.policies import write_policy
 
 ZONE = "edge-a1"
 NODE = "nodes/n1"

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.revisions.edits import write_policy
 from controller.sync.bundle.payloads import collect_payload_digests, select_payloads
 from controller.sync.bundle.required_content import find_required_content
 from federation.errors import NotFound
@@ -21,6 +20,7 @@ from tests.components import app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.policies import write_policy
 
 ZONE = "edge-a1"
 EXISTS = records_pb2.Existence(exists=True)
