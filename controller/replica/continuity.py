@@ -4,7 +4,7 @@ Invariant: a replica applies and appends only commits that extend the hash chain
 chain is the only reliable signal. An etcd snapshot restore can keep the cluster ID, raise the revision and revive
 leases, and another replica may have extended the log to its former length.
 
-- At startup, the log is compared with the last seen head, a local file that contains the last applied head.
+- At startup, the log is compared with the last seen head, which is kept in a local file.
 - A running replica checks every head that it reads. On a mismatch, it persists the last seen head and restarts in
   process.
 - Every append is conditional on the applied head.

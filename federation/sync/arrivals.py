@@ -1,8 +1,8 @@
 """Finds the events that arrived before a given time, for a revocation that voids everything since then.
 
 An event normally arrives with the commit that stores it. However, a restored or rebuilt controller stores old events
-again. Its parent therefore attaches its own arrival times to the events that it returns (`Batch.arrivals`). An event's
-timestamp is no substitute, because a compromised writer can backdate it.
+again. Its parent therefore attaches its own arrival times to the events that it returns (`EventBatch.arrivals`). An
+event's timestamp is no substitute, because a compromised writer can backdate it.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ class Outbox:
     The outbox reads ahead until `max_deferred_bytes` of events are deferred. If that is None, nothing is deferred and
     events are sent in log order. `transport` is None for a bundle. `get_domains` returns the only domains in which
     `is_selected` can match a stream, and defaults to all domains. The streams that match `needs_arrival_times` are sent
-    with `Batch.arrivals`.
+    with `EventBatch.arrivals`.
     """
 
     def __init__(

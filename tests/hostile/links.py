@@ -46,7 +46,7 @@ MAX_INSERTED = 256
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One damaged frame. `kind` is hello, proof, replay or buffered batch."""
+    """One damaged frame. `kind` is hello, proof, replay or buffered_reports."""
 
     number: int
     kind: str

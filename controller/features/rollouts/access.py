@@ -43,7 +43,7 @@ def find_own_site(replica: Replica, ancestor: str) -> str:
 
 
 async def takes_part(replica: Replica, domain_rollout: DomainRollout) -> bool:
-    """Returns whether a domain rollout's domain declares or inherits the policy, or has nodes in the rollout."""
+    """Returns whether `domain_rollout.domain` declares or inherits the policy, or has nodes in the rollout."""
     if domain_rollout.is_owner or has_nodes(replica.state, domain_rollout):
         return True
     if domain_rollout.is_job or not replica.state.authority.is_within(domain_rollout.domain, domain_rollout.owner):
@@ -54,5 +54,5 @@ async def takes_part(replica: Replica, domain_rollout: DomainRollout) -> bool:
 
 
 def has_nodes(state_view: StateView, domain_rollout: DomainRollout) -> bool:
-    """Returns whether a domain rollout's domain has counted any nodes in the rollout."""
+    """Returns whether `domain_rollout.domain` has counted any nodes in the rollout."""
     return count_nodes(read_rollout_record(state_view, domain_rollout, domain_rollout.domain).waves, *NODE_STATES) > 0

@@ -282,7 +282,7 @@ class _RolloutWatchView:
         return status if status is not None and _is_listed(self._state, domain_rollout, status) else None
 
     def _name_share(self, domain_rollout: DomainRollout) -> Iterator[str]:
-        """Yields the name of the observed share of a domain rollout's rollout, if there is one."""
+        """Yields the name of the observed share of a rollout, if there is one."""
         share = domain_rollout._replace(domain=self._share_domain)
         if not share.is_owner and self._is_on_share_path(domain_rollout.owner) and self._is_known(share):
             yield share.share_name

@@ -109,7 +109,7 @@ class RolloutControl(ServicePart):
     def _grant_exception(
         self, context: WriteContext, domain_rollout: DomainRollout, request: ControlRolloutRequest, caller: Caller
     ) -> None:
-        """Authorizes, audits and records an exception in the domain rollout's domain. A TTL of zero ends the
+        """Authorizes, audits and records an exception in the rollout's domain. A TTL of zero ends the
         exception.
         """
         state_view, now_ms = context.proposal, context.proposal.wall_ms

@@ -136,7 +136,7 @@ class Engine:
         self.stale_domains.update(dict.fromkeys(filter(self.roles.manages_rollouts, domains)))
 
     def active_rollouts_in(self, domain: str) -> list[DomainRollout]:
-        """Returns a domain's unfinished domain rollouts. Re-evaluate them when a child connects or disconnects."""
+        """Returns a domain's unfinished rollouts. Re-evaluate them when a child connects or disconnects."""
         return list(self._active_rollouts.get(domain, ()))
 
     def on_commit(self, applied: AppliedCommit) -> list[DomainRollout]:
@@ -428,7 +428,7 @@ class Engine:
         ]
 
     def _get_rollout_with_work(self, domain_rollout: DomainRollout) -> Rollout | None:
-        """Returns a domain rollout's rollout, or None if this controller has no work to do for the domain rollout."""
+        """Returns the `Rollout` of a domain rollout, or None if this controller has no work to do for it."""
         state = self._state
         is_driven_here = self.roles.manages_rollouts(domain_rollout.domain) and state.authority.is_within(
             domain_rollout.domain, domain_rollout.owner

@@ -417,7 +417,7 @@ def _lead(
 
 
 def _is_hidden_by_collision(state: FederationState, domain_rollout: DomainRollout) -> bool:
-    """Returns whether a domain ID collision hides the domain rollout's domain from a controller that grants its
+    """Returns whether a domain ID collision hides the rollout's domain from a controller that grants its
     slots.
     """
     tree = state.authority

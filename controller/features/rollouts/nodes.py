@@ -263,7 +263,7 @@ class RolloutNodes:
         obeys_windows: bool = True,
         groups: GroupIndex | None = None,
     ) -> RolloutSelection:
-        """Classifies the nodes in `rows` (by default, the domain rollout's whole domain), and marks unavailable nodes
+        """Classifies the nodes in `rows` (by default, the whole domain), and marks unavailable nodes
         as deferred. Redundancy groups are ignored unless `groups` is given.
         """
         if rows is None:

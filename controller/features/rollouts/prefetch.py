@@ -84,7 +84,7 @@ class ReleasePrefetcher:
         #: The prefetch plan of each domain rollout that has waiting nodes. A value of None means that the plan must be
         #: recomputed.
         self._plans: dict[DomainRollout, _PrefetchPlan | None] = {}
-        #: The domains whose domain rollouts must be listed again, because their master-of-record may have changed.
+        #: The domains whose rollouts must be listed again, because their master-of-record may have changed.
         self._unscanned_domains = set(self._state.authority.records)
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed_nodes: set[str] = set()

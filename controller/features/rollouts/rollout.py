@@ -59,7 +59,7 @@ class Rollout:
 
     @property
     def is_lead(self) -> bool:
-        """Whether the domain rollout's domain is the lead domain."""
+        """Whether the rollout's domain is the lead domain."""
         return self.domain_rollout.domain == self.lead_domain
 
     @property
@@ -79,7 +79,7 @@ class Rollout:
 
 
 def read_rollout(state_view: StateView, domain_rollout: DomainRollout) -> Rollout | None:
-    """Returns a domain rollout's rollout, or None if the job does not exist or the policy has never existed."""
+    """Returns the `Rollout` of a domain rollout, or None if the job does not exist or the policy has never existed."""
     if domain_rollout.is_job:
         job = jobs.read_job(state_view, domain_rollout.name, domain_rollout.domain)
         return _build_job_rollout(domain_rollout, job) if job else None

@@ -27,7 +27,7 @@ _MAX_NAMED_SITES = 3
 
 
 def read_site_records(state: FederationState, rollout: Rollout) -> dict[str, DomainRolloutRecord]:
-    """Returns the last record of each site below the domain rollout's domain. It is empty if the site has not led a
+    """Returns the last record of each site below the rollout's domain. It is empty if the site has not led a
     rollout.
     """
     domain_rollout, records = rollout.domain_rollout, {}
@@ -90,7 +90,7 @@ def draft_resume_with_site(state_view: StateView, rollout: Rollout) -> DecisionL
 
 
 def build_site_messages(state: FederationState, rollout: Rollout) -> Iterator[rollout_pb2.RolloutSite]:
-    """Yields the last known result of each site below the domain rollout's domain."""
+    """Yields the last known result of each site below the rollout's domain."""
     for site, record in read_site_records(state, rollout).items():
         message = rollout_pb2.RolloutSite(domain=site, state=record.state, reason=record.reason)
         if record.state:

@@ -32,7 +32,7 @@ class DomainRollout(NamedTuple):
 
     @property
     def share_name(self) -> str:
-        """The resource name of the domain rollout's part of the rollout. In the owner domain, this equals `name`."""
+        """The resource name of this domain's part of the rollout. In the owner domain, this equals `name`."""
         collection = self.subject.partition("/")[0]
         source = self.id if self.is_owner else f"{self.owner}.{self.id}"
         return f"domains/{self.domain}/{collection}/{source}"

@@ -117,7 +117,7 @@ def get_exception_end_times(state_view: StateView, domain: str) -> dict[str, int
 
 
 def list_exceptions(state_view: StateView, domain_rollout: DomainRollout) -> list[RolloutException]:
-    """Returns up to `MAX_LISTED` exceptions in the subtree of a domain rollout's domain, including expired ones.
+    """Returns up to `MAX_LISTED` exceptions in the subtree of `domain_rollout.domain`, including expired ones.
 
     The exception that expires last comes first.
     """

@@ -35,12 +35,12 @@ def draft_local_action(
     principal: str,
     now_ms: int,
 ) -> str:
-    """Drafts one of the `LOCAL_ACTIONS` for the subtree of a domain rollout's domain. The caller authorizes the action.
+    """Drafts one of the `LOCAL_ACTIONS` for the subtree of `domain_rollout.domain`. The caller authorizes the action.
 
     Args:
         state_view: The state to read.
         write: Drafts one event.
-        domain_rollout: The domain rollout of a domain below the owner.
+        domain_rollout: The rollout in a domain below the owner.
         source: The policy or job, as that domain sees it.
         request: Provides the action, the reason and the expected revision.
         principal: The requesting user.
@@ -157,7 +157,7 @@ def _select_revision(domain_rollout: DomainRollout, history: PolicyHistory, requ
 
 
 def _require_no_upstream_stop(domain_rollout: DomainRollout, rollout_decisions: DecisionLog) -> None:
-    """Raises `WrongState` if a stop is active that the domain rollout's domain cannot lift. The error reveals no other
+    """Raises `WrongState` if a stop is active that the rollout's domain cannot lift. The error reveals no other
     subtree.
     """
     for stop in rollout_decisions.stops:

@@ -30,7 +30,7 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 MAX_BATCH_FRAMES = 1000
 
 
-#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a batch or buffered batch.
+#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a live or buffered batch.
 MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
 
 #: Approximate size of a signed challenge, including its certificates.

@@ -100,7 +100,7 @@ class Forger:
         self._memory.signer = key
         self._memory.now_ms = time.time_ns() // 1_000_000
 
-    def run(self, domain: str, policy: str, **claims: Any) -> event_pb2.EventBatch:
+    def build_batch(self, domain: str, policy: str, **claims: Any) -> event_pb2.EventBatch:
         """Returns the controller's next batch in a domain's control lane."""
         subject = f"policies/{policy}"
         spec = policy_pb2.PolicySpec(version="forged")

@@ -123,7 +123,7 @@ def test_event_batch_from_a_sibling_domain_is_declined(attacked: Attacked) -> No
 
 def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
     forger = attacked.forger()
-    batch = forger.run(HOSTILE, "replayed")
+    batch = forger.build_batch(HOSTILE, "replayed")
     held = []
     for _ in range(3):
         with attacked.child() as child:

@@ -38,7 +38,7 @@ class Judge:
         self.keys = knows.state.keys
         self.table = knows.state.authority
 
-    def run(self, batch: event_pb2.EventBatch, *, verified: bool = False) -> str:
+    def batch(self, batch: event_pb2.EventBatch, *, verified: bool = False) -> str:
         stream = stream_from_message(batch.stream)
         first = self.decoder.decode(stream, batch.first_sequence, batch.events[0])
         return check_batch(stream, batch.signature, first, self.keys, self.table, verified=verified)
@@ -69,14 +69,14 @@ def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
 
 def test_genesis_signed_by_the_root_key_activates_the_root_controller(root: MemoryController) -> None:
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
-    assert Judge(newcomer).run(root.commits[0].batches[0]) == ""
+    assert Judge(newcomer).batch(root.commits[0].batches[0]) == ""
     assert newcomer.state.authority.get_path(ROOT) == (ROOT,)
     assert newcomer.state.keys.find_domain(root.name) == ROOT
 
 
 def test_genesis_signed_by_another_root_key_stays_pending(root: MemoryController) -> None:
     stranger = MemoryController("stranger", "anywhere", Ed25519Signer.generate())
-    assert Judge(stranger).run(root.commits[0].batches[0]) == pending("ROOT_UNKNOWN")
+    assert Judge(stranger).batch(root.commits[0].batches[0]) == pending("ROOT_UNKNOWN")
     assert stranger.state.authority.records == {}
 
 
@@ -109,8 +109,8 @@ def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
 def test_batch_waits_until_its_key_is_known(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
-    assert Judge(newcomer).run(last_batch(region)) == pending("KEY_UNKNOWN")
-    assert Judge(root).run(last_batch(region)) == ""
+    assert Judge(newcomer).batch(last_batch(region)) == pending("KEY_UNKNOWN")
+    assert Judge(root).batch(last_batch(region)) == ""
 
 
 def test_batch_with_a_forged_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
@@ -118,7 +118,7 @@ def test_batch_with_a_forged_signature_is_quarantined(root: MemoryController, re
     forged = event_pb2.EventBatch()
     forged.CopyFrom(last_batch(region))
     forged.signature.value = bytes(64)
-    assert Judge(root).run(forged) == refused("BATCH_SIGNATURE_INVALID")
+    assert Judge(root).batch(forged) == refused("BATCH_SIGNATURE_INVALID")
 
 
 def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
@@ -134,14 +134,14 @@ def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> No
 
 def test_batch_in_an_undeclared_domain_waits(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("edge-a9", "v1")
-    assert Judge(root).run(last_batch(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).batch(last_batch(region)) == pending("DOMAIN_UNKNOWN")
 
 
 def test_declaration_within_the_writers_subtree_creates_the_domain(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.declare("edge-a1", "region-a")
-    assert Judge(root).run(last_batch(region)) == ""
+    assert Judge(root).batch(last_batch(region)) == ""
 
 
 def test_declaration_outside_the_writers_subtree_creates_no_domain(
@@ -149,14 +149,14 @@ def test_declaration_outside_the_writers_subtree_creates_no_domain(
 ) -> None:
     region.receive_from(root)
     region.declare("stolen", ROOT)
-    assert Judge(root).run(last_batch(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).batch(last_batch(region)) == pending("DOMAIN_UNKNOWN")
 
 
 @pytest.mark.parametrize("domain", [ROOT, "region-b"])
 def test_writer_is_limited_to_its_own_subtree(root: MemoryController, region: MemoryController, domain: str) -> None:
     root.declare("region-b", ROOT)
     region.write_policy(domain, "v1")
-    assert Judge(root).run(last_batch(region)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).batch(last_batch(region)) == refused("OUT_OF_SCOPE")
 
 
 def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
@@ -177,11 +177,11 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     root.receive_from(other)
 
     region.write_policy("region-a", "v1")
-    assert Judge(root).run(last_batch(region)) == ""
+    assert Judge(root).batch(last_batch(region)) == ""
     namesake.write_policy("region-a", "v1")
-    assert Judge(root).run(last_batch(namesake)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).batch(last_batch(namesake)) == refused("OUT_OF_SCOPE")
     namesake.write_policy("cell-b", "v1")
-    assert Judge(root).run(last_batch(namesake)) == ""
+    assert Judge(root).batch(last_batch(namesake)) == ""
 
 
 # What an event claims.

@@ -19,7 +19,7 @@ def inbox_of(role: PeerRole = PeerRole.PARENT) -> Inbox:
     return Inbox(LinkScope(root_controller().state, ROOT, "global-control", role, "", "edge-a1"))
 
 
-def run(stream: StreamId) -> event_pb2.EventBatch:
+def build_batch(stream: StreamId) -> event_pb2.EventBatch:
     return event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=4,
@@ -30,7 +30,7 @@ def run(stream: StreamId) -> event_pb2.EventBatch:
 
 def test_batches_are_returned_with_their_streams() -> None:
     inbox = inbox_of()
-    batches = sync_pb2.EventBatches(batches=[run(OTHER)])
+    batches = sync_pb2.EventBatches(batches=[build_batch(OTHER)])
     [(stream, taken)] = inbox.parse_batches(batches)
     assert stream == OTHER
     assert taken.stream == stream_to_message(OTHER)
@@ -43,6 +43,6 @@ def test_stream_with_an_invalid_name_is_rejected() -> None:
 
 
 def test_child_cannot_send_a_stream_of_an_ancestor_domain() -> None:
-    batches = sync_pb2.EventBatches(batches=[run(STREAM._replace(domain=ROOT))])
+    batches = sync_pb2.EventBatches(batches=[build_batch(STREAM._replace(domain=ROOT))])
     with pytest.raises(PeerError, match=ROOT):
         inbox_of(PeerRole.CHILD).parse_batches(batches)

@@ -49,7 +49,7 @@ class BlockedRolloutTracker(Tracker):
         return (f"{domain} {domain_rollout.name}" for domain in sorted({domain_rollout.owner, *sites}))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """Checks whether the run `source` is blocked. Only the domain that leads a domain rollout flags it."""
+        """Checks whether the domain rollout `source` is blocked. Only the lead domain flags it."""
         domain, _, name = source.partition(" ")
         _, owner, subject = name.split("/", 2)
         state_view, domain_rollout = context.state_view, DomainRollout(domain, owner, subject)

@@ -54,12 +54,12 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
         if (progress := state.streams.get(stream)) is None:
-            if all(run.reason != GENERATION_NOT_GRANTED for run in state.evidence[stream].values()):
+            if all(batch.reason != GENERATION_NOT_GRANTED for batch in state.evidence[stream].values()):
                 continue
             progress = StreamState(0, b"")
         # The events of a revoked controller need no decision, and are reported as voided.
         rejected_count = sum(
-            not run.discarded and run.reason != STREAM_REVOKED for run in state.evidence.get(stream, {}).values()
+            not batch.discarded and batch.reason != STREAM_REVOKED for batch in state.evidence.get(stream, {}).values()
         )
         is_quarantined = progress.quarantine_reason not in ("", STREAM_REVOKED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):

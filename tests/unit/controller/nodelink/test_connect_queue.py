@@ -1,4 +1,4 @@
-"""Tests ordering and slot usage in the connect queue control for reconnecting nodes."""
+"""Tests ordering and slot usage in the connect queue for reconnecting nodes."""
 
 from __future__ import annotations
 

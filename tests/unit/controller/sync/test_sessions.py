@@ -170,16 +170,16 @@ async def test_quarantined_batch_blocks_only_its_own_stream(childless: Tree) -> 
     bad = StreamId("zone", Origin("forger", "1"), Lane.STATE)
     good = StreamId("zone", Origin("honest", "1"), Lane.STATE)
 
-    def run(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.EventBatch:
+    def build_batch(stream: StreamId, sequence: int, chain_hash: bytes) -> event_pb2.EventBatch:
         signature = event_pb2.BatchSignature(sequence=sequence, chain_hash=chain_hash, key_id="none")
         return event_pb2.EventBatch(
             stream=stream_to_message(stream), first_sequence=sequence, events=[b""], signature=signature
         )
 
-    await child.send(batches=sync_pb2.EventBatches(batches=[run(bad, 1, b"forged")]))
-    await child.send(batches=sync_pb2.EventBatches(batches=[run(bad, 2, b"what follows")]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[build_batch(bad, 1, b"forged")]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[build_batch(bad, 2, b"what follows")]))
     hash_ = extend_chain(top.replica.state.chain_hash(good), [b""])
-    await child.send(batches=sync_pb2.EventBatches(batches=[run(good, 1, hash_)]))
+    await child.send(batches=sync_pb2.EventBatches(batches=[build_batch(good, 1, hash_)]))
     await until(lambda: top.replica.state.received(good) == 1, "the other stream's event")
     assert top.links.children["zone-control"] is held
     assert held.closed is None
