@@ -69,7 +69,6 @@ def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) ->
         field: The dotted path of the field to waive.
         reason: The operator's justification, which is required.
         expire_ms: The expiry in milliseconds since the epoch, or None if the request omitted it.
-        now_ms: The current time.
 
     Raises:
         InvalidWrite: If the field cannot drift, or the reason or expiry is missing or invalid.
@@ -106,7 +105,6 @@ def with_waiver(
         waiver: The new waiver, which replaces any waiver for the same field. Unless `any_value` is set, it accepts only
             the field's current value.
         actual_values: The actual value of every drifting field, including fields that are already waived.
-        now_ms: The current time, in milliseconds since the epoch.
 
     Raises:
         WrongState: If the field has not drifted, or the node has too many waivers.

@@ -128,7 +128,6 @@ def build_rollback_record(
         state_view: The replicated state, which may contain a previous rollback record.
         domain: The controller's domain.
         incarnation: The new incarnation.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     record = records_pb2.LogRolledBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)

@@ -26,7 +26,6 @@ def compute_trust_concerns(columns: NodeColumns, rows: Rows, known_until_ms: Col
         columns: The node table.
         rows: The rows to evaluate.
         known_until_ms: For each row, the time up to which the node's last report is accurate.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     assert columns.state_view is not None  # noqa: S101 always set for columns that are queried
     evaluator = ConcernEvaluator(columns.state_view, now_ms)

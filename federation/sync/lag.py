@@ -70,7 +70,6 @@ def compute_sync_debt(
         acked_sequences: The last sequence number that the peer has acknowledged in each stream.
         is_sent: Returns whether a stream is replicated to the peer.
         rate_events_per_s: The measured acknowledgement rate, or 0 if unknown.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     oldest_ms: int | None = None
     by_kind = dict.fromkeys(BACKLOG_KINDS, 0)

@@ -94,7 +94,6 @@ def new_mark(
         state: The requested `MarkState`.
         reason: The operator's explanation.
         snooze_ms: The snooze duration, or 0 for other states.
-        now_ms: The current time, in milliseconds since the epoch.
 
     Raises:
         WrongState: If the request reopens an item that has no active mark, or acknowledges one that must be fixed.

@@ -45,7 +45,6 @@ def find_move_blockers(
         source: The domain to move.
         ancestor: The lowest common ancestor of the old and new parents.
         coordinator_domain: The coordinator's domain, which must be allowed to read the source's data.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     table = state.authority
     if children := [child for child in table.list_children(source) if is_known_domain(state, child)]:

@@ -227,7 +227,6 @@ class Engine:
         Args:
             domain_rollout: The domain rollout to evaluate.
             origin: This controller and its log incarnation, which identify the slot holder.
-            now_ms: The current time, in milliseconds since the epoch.
             unreachable_children: The child domains that are disconnected.
             has_partial_import: Whether this controller has imported only a part of its parent's latest bundle.
 

@@ -64,7 +64,6 @@ def explain_wait(
         columns: The node read model.
         groups: The index of redundancy groups.
         row: The node's row in `columns`.
-        now_ms: The current time, in milliseconds since the epoch.
         delay: A delay with the generic reason ROLLOUT. It is modified in place.
     """
     snapshot, rows = Snapshot(columns, now_ms, {}), np.array([row])

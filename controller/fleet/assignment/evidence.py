@@ -56,7 +56,6 @@ def observe(
         step: The step to evaluate.
         report: The node's latest report.
         limits: The step's soak time and timeout.
-        now_ms: The current time, in milliseconds since the epoch.
         live_since_ms: When the node connected, or None if it is offline.
         has_other_content: Whether the installed files differ from the target, even if the version matches.
     """

@@ -55,7 +55,6 @@ def start_step(
         wave: The zero-based index of the node's wave.
         is_wave_by_id: Whether the wave has no filter, so that membership can be recomputed from the node ID.
         has_free_slot: Whether a disruption budget slot is available for the node.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     if (
         _is_busy(node, policy)

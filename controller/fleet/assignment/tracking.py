@@ -68,7 +68,6 @@ def advance_steps(
         state_view: The state to read.
         domain: The node's domain.
         subject: The node, as "nodes/{id}".
-        now_ms: The current time, in milliseconds since the epoch.
         has_recent_heartbeat: Returns whether the node's last heartbeat is recent.
         find_nodes: Finds the members of the node's redundancy group.
         assignments: An optional cache, which must have been created for the same `state_view` and `domain`.

@@ -53,7 +53,6 @@ def find_counter_regression(
         last: The cached counters of the previous quote from the same key, or `NO_COUNTERS`.
         stored_attestation: The recorded attestation for the same key, or an empty message.
         accepted_ms: The time of the last regression that an operator accepted.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     highest_counters = max(last, _as_tuple(stored_attestation.counters))
     recorded_ms = stored_attestation.counter_regression.time.ToMilliseconds()

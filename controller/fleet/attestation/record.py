@@ -93,7 +93,6 @@ def build_next_record(
         stored_record: The current record, if any.
         verdict: The result of the latest appraisal.
         policy: The effective attestation policy.
-        now_ms: The current time.
         verifier: The controller that performed the appraisal.
         trigger_ms: The time of the operator request that the statement answers, if any.
     """
@@ -329,7 +328,6 @@ def decide_attestation(
     Args:
         state_view: The replicated state.
         submission: The evidence to appraise.
-        now_ms: The current time.
         verifier: The controller that performs the appraisal.
         released_programs: The EFI programs that artifacts declare, for the boot rules.
     """

@@ -176,7 +176,6 @@ def advance(
     Args:
         delivery: The current delivery, which is not modified.
         trigger: The event to apply.
-        now_ms: The current time, in milliseconds since the epoch.
         fencing_token: The leader's fencing token, for DISPATCH and RESEND.
         answer: The node's result, if the trigger reports one. Only the first answer is recorded.
     """

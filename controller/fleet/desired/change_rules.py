@@ -147,7 +147,6 @@ def check_change_allowed(
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         effective: The node's effective state, which provides its own constraints.
-        now_ms: The current time, in milliseconds since the epoch.
         domain_levels: The domain constraints to apply. Defaults to `get_inherited_constraints`.
         has_started: Whether the change is already in progress, in which case it may continue until the window closes.
         obeys_windows: If false, maintenance windows are ignored.

@@ -139,7 +139,6 @@ def admit(
         state_view: The replicated state.
         applicant: The machine and its token.
         own_domain: This controller's domain.
-        now_ms: The current time, in milliseconds since the epoch.
         pending: The number of enrollments already awaiting approval.
         issue_certificate: Called only if the machine needs a new certificate.
         is_open: Whether enrollment is open. If not, a machine that chooses its own name needs approval.

@@ -178,7 +178,6 @@ def redeem(record: Record, token: PresentedToken, key_hash: bytes, now_ms: int) 
         record: The stored token record.
         token: The token as presented by the holder.
         key_hash: The hash of the holder's keys. A retry with the same keys succeeds.
-        now_ms: The current time, in milliseconds since the epoch.
 
     Returns:
         The token record for the caller to write, and whether this request is a retry.

@@ -114,7 +114,6 @@ def read_lifecycle_evidence(
         domain: The node's domain.
         subject: The node's subject, "nodes/{id}".
         read_history: Returns the past writes to a subject's aspect, oldest first.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     effective_hlc = committed_state(state_view).effective_hlc
 

@@ -196,7 +196,6 @@ def draft_stop(
         abort: Whether to abort instead of pausing.
         reason: The explanation shown to users.
         principal: The user or controller that stops the rollout.
-        now_ms: The current time, in milliseconds since the epoch.
 
     Returns:
         The draft, or None if the domain has already recorded this stop, even if the rollout was resumed since.

@@ -65,7 +65,6 @@ def draft_revision(
         history: The policy's history before the edit.
         spec: The new spec, or None for a deletion.
         author: The principal that made the edit.
-        now_ms: The current time, in milliseconds since the epoch.
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """

@@ -70,7 +70,6 @@ def draft_user_stop(
         rollout: The rollout to stop.
         request: Provides the action (pause or abort) and the reason.
         principal: The requesting user.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     draft = decisions.draft_stop(
         state_view,
@@ -114,7 +113,6 @@ def stop_locally(
         domain: The root of the subtree. It must be a descendant of the rollout's owner.
         principal: The requesting user.
         reason: The explanation shown to users.
-        now_ms: The current time, in milliseconds since the epoch.
         abort: Whether to abort instead of pausing.
     """
     resumes = decisions.read_local_decisions(state_view, rollout, domain).resumes

@@ -69,7 +69,6 @@ def get_restrictions(state_view: StateView, domain: str, name: str, now_ms: int)
         state_view: The state to read.
         domain: The domain of the nodes to change.
         name: The resource name of the policy or job.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     path = path_to(state_view, domain)
     active_exceptions = [

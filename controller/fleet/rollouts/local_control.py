@@ -44,7 +44,6 @@ def draft_local_action(
         source: The policy or job, as that domain sees it.
         request: Provides the action, the reason and the expected revision.
         principal: The requesting user.
-        now_ms: The current time, in milliseconds since the epoch.
 
     Returns:
         The ID of the affected revision, or an empty string for a job.

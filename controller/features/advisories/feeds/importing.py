@@ -45,7 +45,6 @@ def import_into(store: FeedStore, path: Path, now_ms: int, *, complete: bool = F
     Args:
         store: The store to import into.
         path: The file to import.
-        now_ms: The current Unix time in milliseconds.
         complete: Whether to accept the archive as complete even if it is much smaller than the previous archive.
 
     Raises:

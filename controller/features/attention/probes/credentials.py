@@ -174,7 +174,6 @@ def check_provider_keys(keys: ProviderKeysSignal, controller: str, domain: str, 
         keys: The status of the provider's key set.
         controller: This controller's ID, which becomes the item's subject.
         domain: This controller's domain.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     if keys.problem:
         verb = "fetched" if keys.is_fetched else "read"
@@ -218,7 +217,6 @@ def check_root(state: FederationState, controller: str, domain: str, now_ms: int
         state: The replicated state, which contains the root key rotation.
         controller: This controller's ID, which becomes the item's subject.
         domain: This controller's domain.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     roots = state.keys.roots
     if roots.current != roots.root_key:

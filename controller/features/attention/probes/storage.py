@@ -93,7 +93,6 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
         controller: This controller's ID, used in the items' subjects.
         domain: This controller's domain.
         disk: The measured disk and log usage.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     kind, subject, severity = DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
     if disk.disk_error:
@@ -173,7 +172,6 @@ def check_backups(controller: str, domain: str, backups: BackupSignal, now_ms: i
         controller: This controller's ID, which becomes the item's subject.
         domain: This controller's domain.
         backups: The time of the latest backup, the backup interval and the latest error.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     last_backup_s, interval_s, problem = backups
     message = f"the last backup failed: {problem}" if problem else ""

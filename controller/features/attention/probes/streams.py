@@ -49,7 +49,6 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
         state: The replicated state whose streams are checked.
         domain: This controller's domain, under which the items are filed.
         limits: Provides the time that a stream may wait before it is reported.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
