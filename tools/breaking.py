@@ -18,7 +18,7 @@ from federation.writes.proposal import CLOSING_ASPECTS
 ROOT = Path(__file__).resolve().parent.parent
 BASELINE = "proto/BASELINE"
 
-#: Record types that the core reads but that never invalidate an event. Adding them is compatible, because an older
+#: Event types that the core reads but that never invalidate an event. Adding them is compatible, because an older
 #: controller merges the same values and acts on the records after it is upgraded.
 VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 

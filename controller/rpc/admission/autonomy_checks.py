@@ -36,7 +36,7 @@ FlagResolver = Callable[[RecordChange], Permissions]
 def check_change(change: RecordChange, default_flags: Permissions) -> None:
     """Checks that the domain's autonomy flags allow a change while the controller is disconnected.
 
-    `default_flags` are required unless the record type has its own resolver. Raises `AuthorityError` or
+    `default_flags` are required unless the event type has its own resolver. Raises `AuthorityError` or
     `InsufficientAutonomy`.
     """
     context, aspect = change.context, change.key.aspect

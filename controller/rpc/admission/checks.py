@@ -1,4 +1,4 @@
-"""Admission checks that are specific to one record type. A check rejects a change by raising a `FederationError`."""
+"""Admission checks that are specific to one event type. A check rejects a change by raising a `FederationError`."""
 
 from __future__ import annotations
 

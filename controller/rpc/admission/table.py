@@ -1,7 +1,7 @@
-"""The admission rule for each record type that clients write: its required role, autonomy flags and checks.
+"""The admission rule for each event type that clients write: its required role, autonomy flags and checks.
 
-`writes.py` applies the rules to every write that a request drafts. Because rules belong to record types and not to
-methods, conflict resolution and forwarded writes cannot bypass them. A record type without a rule has no conflicts and
+`writes.py` applies the rules to every write that a request drafts. Because rules belong to event types and not to
+methods, conflict resolution and forwarded writes cannot bypass them. An event type without a rule has no conflicts and
 is written only by its own methods.
 """
 
@@ -62,7 +62,7 @@ AdmissionCheck = Callable[[RecordChange], None]
 
 
 class AdmissionRule(NamedTuple):
-    """The admission rule for one record type, built from its `write` option in event.proto and its checks."""
+    """The admission rule for one event type, built from its `write` option in event.proto and its checks."""
 
     #: The minimum role in the record's domain. Checks may require additional roles.
     role: Role
