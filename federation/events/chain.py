@@ -4,7 +4,7 @@ A batch signature is a signed checkpoint of a stream's hash chain.
 
     h_0 = SHA-256(tag, length-prefixed domain, controller, incarnation, lane)
     h_n = SHA-256(h_{n-1}, SHA-256(event bytes))
-    signature = signature over (tag, h_0, n, h_n)
+    signature = sign(tag, h_0, n, h_n)
 
 Because h_0 identifies the stream, neither events nor signatures can be replayed in another stream.
 

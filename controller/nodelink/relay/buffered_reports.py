@@ -138,7 +138,8 @@ class BufferedReportsHandler:
             state_view, self._link_manager.replica.revocations, placement.domain, buffered_reports.node
         ):
             raise _BufferedReportsDeferred(
-                f"the agent key of node {buffered_reports.node} is not bound to a certificate, or the certificate was revoked"
+                f"the agent key of node {buffered_reports.node} is not bound to a certificate, "
+                "or the certificate was revoked"
             )
         return key
 

@@ -262,7 +262,8 @@ def _extend_ranges(ranges: dict[StreamId, bundle_pb2.StreamRange], batch: event_
         stream_range = ranges[stream] = bundle_pb2.StreamRange(stream=batch.stream, first_sequence=batch.first_sequence)
     elif batch.first_sequence != stream_range.last_sequence + 1:
         raise ValueError(
-            f"stream {stream} is not contiguous: event {batch.first_sequence} follows event {stream_range.last_sequence}"
+            f"stream {stream} is not contiguous: "
+            f"event {batch.first_sequence} follows event {stream_range.last_sequence}"
         )
     stream_range.last_sequence = batch.signature.sequence
     stream_range.chain_hash = batch.signature.chain_hash

@@ -96,7 +96,7 @@ def _skip_ahead(batch: event_pb2.EventBatch) -> None:
 def test_tampered_event_batch_has_no_effect(
     attacked: Attacked, change: Callable[[event_pb2.EventBatch], None], answer: str
 ) -> None:
-    forged = changed(attacked.forger().run(HOSTILE, "forged"), change)
+    forged = changed(attacked.forger().build_batch(HOSTILE, "forged"), change)
     with attacked.child() as child:
         child.begin()
         child.send_batches(forged)
@@ -108,7 +108,7 @@ def test_tampered_event_batch_has_no_effect(
 def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
-        child.send_batches(attacked.forger().run(ROOT, "forged"))
+        child.send_batches(attacked.forger().build_batch(ROOT, "forged"))
         assert ROOT in _goodbye(child, sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR)
     assert attacked.root.policy(ROOT, "forged") is None
 
@@ -116,7 +116,7 @@ def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: Attack
 def test_event_batch_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
-        child.send_batches(attacked.forger().run("edge-zone-a1", "forged"))
+        child.send_batches(attacked.forger().build_batch("edge-zone-a1", "forged"))
         assert child.wait_for("credit").credit.bytes > 0
     assert attacked.root.policy("edge-zone-a1", "forged") is None
 
@@ -135,7 +135,7 @@ def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) 
     assert held[0][0] == 2
     assert attacked.root.policy_version(HOSTILE, "replayed") == "forged"
     # The same number again, with other contents: a fork. It has no effect, and the first stands.
-    fork = attacked.forger().run(HOSTILE, "forked")
+    fork = attacked.forger().build_batch(HOSTILE, "forked")
     with attacked.child() as child:
         child.begin()
         child.send_batches(fork)
@@ -152,7 +152,7 @@ def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_cloc
         return attacked.root.streams(HOSTILE)[f"{ROOT}-control", "control"][0]
 
     before = written_by_root()
-    batch = attacked.forger("1-2").run(HOSTILE, "early", hlc=ms_to_hlc(now_ms + year_ms))
+    batch = attacked.forger("1-2").build_batch(HOSTILE, "early", hlc=ms_to_hlc(now_ms + year_ms))
     with attacked.child() as child:
         child.begin()
         child.send_batches(batch)

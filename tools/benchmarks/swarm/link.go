@@ -33,7 +33,7 @@ type link struct {
 	*node
 	onLive       func()
 	stream       grpc.ClientStream
-	proofs        proofs
+	proofs       proofs
 	silence      *time.Timer
 	welcome      *agent.Welcome // nil until it has come
 	timing       timing
