@@ -130,7 +130,7 @@ def test_describe_shows_the_remainder_of_a_rejected_backlog() -> None:
         "kind: BACKLOG_REJECTED",
         "reason: CHAIN_BROKEN",
         "relay: relay-1",
-        "run: r1",
+        "agent instance id: r1",
         "chunk: 3",
         f"chunk digest: {'aa' * 32}",
         f"chain claimed: {'bb' * 32}",
