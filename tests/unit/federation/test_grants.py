@@ -53,7 +53,7 @@ def test_a_grant_takes_effect_only_when_admitted(root: MemoryController, zone: M
         (lambda grant: grant.ClearField("batches"), "does not declare"),
         (lambda grant: grant.batches[0].ClearField("events"), "malformed"),
         (lambda grant: grant.batches[0].events.reverse(), "not signed"),
-        (lambda grant: grant.batches[0].signature.ClearField("signature"), "not signed"),
+        (lambda grant: grant.batches[0].signature.ClearField("value"), "not signed"),
         (lambda grant: setattr(grant.batches[0].stream, "domain", "other"), "not signed"),
         (lambda grant: grant.batches.append(grant.batches[0]), "not signed"),
         (lambda grant: grant.batches.extend([grant.batches[0]] * grants.MAX_GRANT_BATCHES), "exceeds"),
@@ -71,7 +71,7 @@ def test_corrupt_grant_is_rejected(
 
 def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController, zone: MemoryController) -> None:
     grant = grant_of(zone, root)
-    grant.batches[0].signature.ClearField("signature")
+    grant.batches[0].signature.ClearField("value")
     with mock.patch.object(EventDecoder, "decode_batch") as decode, pytest.raises(GrantRejected):
         verify_grant(root.state, ROOT, grant)
     decode.assert_not_called()
