@@ -8,20 +8,20 @@ from typing import Any, TypeVar
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
-from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_SUCCESSION, STREAM_SEALED
+from federation.events.aspects import DOMAIN_SPEC, GENESIS, KEY_GRANT, POLICY, ROOT_KEY_ROTATION, STREAM_REVOKED
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
 from federation.events.incarnations import choose_restored_incarnation
 from federation.rules.restrictions import KnownInvalidations
-from federation.rules.root_succession import genesis_message, sign_succession
+from federation.rules.root_key_rotation import genesis_message, sign_rotation
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.key_change import find_key_to_retire, write_key_retirement, write_planned_genesis
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import reappend
 from federation.writes.root_replacement import get_genesis_key
 from federation.writes.stream_revocation import (
@@ -33,7 +33,7 @@ from federation.writes.stream_revocation import (
     require_downstream_domain,
     streams_in_subtree,
 )
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2, signing_key_pb2
 
@@ -60,9 +60,9 @@ def read_on(search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Co
 
 def genesis_of(
     root_signer: Ed25519Signer, controller: str, signer: Ed25519Signer, domain: str = ROOT
-) -> facts_pb2.Genesis:
+) -> records_pb2.Genesis:
     """Returns the signed bootstrap record of a federation."""
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(
             domain=domain,
@@ -73,7 +73,7 @@ def genesis_of(
             controller=controller,
             autonomy=full_autonomy(),
         ),
-        key=facts_pb2.KeyGrant(
+        key=records_pb2.KeyGrant(
             controller=controller, domain=domain, key_id=signer.key_id, public_key=signer.public_key
         ),
     )
@@ -81,7 +81,7 @@ def genesis_of(
     return genesis
 
 
-def sign_planned_genesis(root_signer: Ed25519Signer, state: FederationState, public_key: bytes) -> facts_pb2.Genesis:
+def sign_planned_genesis(root_signer: Ed25519Signer, state: FederationState, public_key: bytes) -> records_pb2.Genesis:
     """Returns the genesis that grants the root controller's next key."""
     previous = [write.body() for write in state.siblings(get_genesis_key(ROOT))]
     return create_later_genesis(root_signer, public_key, previous, START_MS, revokes_former_keys=False)
@@ -96,7 +96,7 @@ class MemoryController:
         domain: str,
         root_signer: Ed25519Signer,
         incarnation: str = "1",
-        root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+        root_chain: Sequence[signing_key_pb2.RootKeyRotation] = (),
     ) -> None:
         self.signer = Ed25519Signer.generate()
         self.identity = Identity(name, domain, incarnation)
@@ -160,16 +160,16 @@ class MemoryController:
         self.submit(lambda p: p.write(*key, spec, principal="user:test"))
 
     def receive_from(self, other: MemoryController) -> None:
-        """Receives all runs of the other controller's log that are missing here, in one commit each."""
+        """Receives all batches of the other controller's log that are missing here, in one commit each."""
         for commit in other.commits:
-            for run in commit.runs:
-                if run.stream.controller != self.name:
-                    self.receive(other.name, run)
+            for batch in commit.batches:
+                if batch.stream.controller != self.name:
+                    self.receive(other.name, batch)
 
-    def receive(self, peer: str, run: event_pb2.Run) -> None:
-        """Receives one run."""
-        receipt = self.submit(lambda proposal: proposal.receive(peer, run))
-        assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
+    def receive(self, peer: str, batch: event_pb2.EventBatch) -> None:
+        """Receives one batch."""
+        result = self.submit(lambda proposal: proposal.receive(peer, batch))
+        assert result in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), result
 
     def write_policy(self, domain: str, version: str, *, subject: str = "policies/p1", **claims: Any) -> Write:
         """Writes a version of a policy. `claims` are arguments of `Proposal.write`."""
@@ -197,11 +197,11 @@ class MemoryController:
         """Replaces the root key. `old` is the present one, by default the first."""
         roots = self.state.keys.roots
         old = old or self.root_signer
-        self.state_succession(sign_succession(roots.successions, roots.genesis_hash, old, new))
+        self.state_rotation(sign_rotation(roots.rotations, roots.genesis_hash, old, new))
 
-    def state_succession(self, succession: signing_key_pb2.RootSuccession, domain: str = ROOT) -> None:
-        """Writes successions of the root key, without checking them."""
-        self.submit(lambda p: p.write(domain, f"domains/{domain}", ROOT_SUCCESSION, succession, principal="user:test"))
+    def state_rotation(self, rotation: signing_key_pb2.RootKeyRotation, domain: str = ROOT) -> None:
+        """Writes rotations of the root key, without checking them."""
+        self.submit(lambda p: p.write(domain, f"domains/{domain}", ROOT_KEY_ROTATION, rotation, principal="user:test"))
 
     def grant_next_key(self, owner: MemoryController, key: Ed25519Signer) -> None:
         """Grants a key for a planned change. The root controller grants its own key with the root key."""
@@ -227,7 +227,9 @@ class MemoryController:
         while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
             self.submit(partial(write_key_retirement, old_key_id=key_id))
 
-    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> facts_pb2.StreamSealed:
+    def expel(
+        self, controller: str, positions: Mapping[StreamId, Position] | None = None
+    ) -> records_pb2.StreamRevocation:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)
@@ -236,11 +238,11 @@ class MemoryController:
                 stream: last_valid_position(state.streams[stream])
                 for stream in streams_in_subtree(state, controller, domain)
             }
-        sealed = build_revocation(state, controller, domain, positions, "compromised")
+        revocation = build_revocation(state, controller, domain, positions, "compromised")
         self.submit(
-            lambda p: p.write(domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test")
+            lambda p: p.write(domain, f"controllers/{controller}", STREAM_REVOKED, revocation, principal="user:test")
         )
-        return sealed
+        return revocation
 
     def grant_key(self, controller: str, public_key: bytes) -> None:
         """Grants a new key to a controller below."""

@@ -144,12 +144,12 @@ def contents(state: FederationState) -> dict[str, object]:
                 held.received,
                 held.chain_hash,
                 held.applied,
-                held.partial_run_timestamp,
+                held.partial_batch_timestamp,
                 held.waiting_reason,
                 held.quarantine_reason,
                 held.keys,
                 held.skipped,
-                [(run.seal.sequence, list(run.writes)) for run in held.waiting],
+                [(batch.signature.sequence, list(batch.writes)) for batch in held.waiting],
                 [*map(held.index.read_page, range(held.index.closed_page_count)), held.index.copy_tail()],
                 held.index.copy_bounds(0, held.index.closed_page_count),
             )
@@ -171,7 +171,7 @@ def contents(state: FederationState) -> dict[str, object]:
             for grant in state.keys.grants()
             if state.keys.is_retired(grant.controller, grant.domain, grant.key_id)
         ),
-        "roots": [s.SerializeToString() for s in state.keys.roots.successions],
+        "roots": [s.SerializeToString() for s in state.keys.roots.rotations],
         "genesis": state.keys.roots.genesis_hash,
         "knows": state.validity.discovered,
         "ranges": state.timestamp_caps.ranges,

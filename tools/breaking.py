@@ -1,4 +1,4 @@
-"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all facts that decide
+"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all records that decide
 about other events (docs/develop/code.md).
 
 The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
@@ -18,7 +18,7 @@ from federation.writes.proposal import CLOSING_ASPECTS
 ROOT = Path(__file__).resolve().parent.parent
 BASELINE = "proto/BASELINE"
 
-#: Record types that the core reads but that never invalidate an event. Adding them is compatible, because an older
+#: Event types that the core reads but that never invalidate an event. Adding them is compatible, because an older
 #: controller merges the same values and acts on the records after it is upgraded.
 VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 
@@ -53,7 +53,7 @@ def main() -> int:
     early = sorted(each for each in DECIDING - ONLY_READ if f" {each} = " not in known)
     if early:
         print(
-            f"{', '.join(early)}: the baseline does not know these facts, which decide about other events. Read "
+            f"{', '.join(early)}: the baseline does not know these records, which decide about other events. Read "
             "them in this release, name them in ONLY_READ, and write them in the next one"
         )
         return 1

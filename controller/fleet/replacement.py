@@ -9,11 +9,11 @@ from cryptography import x509
 
 from controller.fleet.recovery import is_recovering
 from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
 from federation.events.chain import compute_key_id
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import rotation_pb2
 
@@ -48,7 +48,7 @@ def write_replacement(
     )
     grant = build_key_grant(state, controller, domain, signing_key, proposal.wall_ms, is_replacement=True)
     grant.endorsement.CopyFrom(proposal.endorse(controller, domain, signing_key))
-    write(domain, f"controllers/{controller}", STREAM_SEALED, revocation)
+    write(domain, f"controllers/{controller}", STREAM_REVOKED, revocation)
     write(domain, f"controllers/{controller}", KEY_GRANT, grant)
     if ca is not None:
         trust = read_domain_trust(proposal, domain) or DomainTrust.parse(CertificateAuthority(domain=domain))
@@ -59,7 +59,7 @@ def write_replacement(
 
 def replace_cas(trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int) -> CertificateAuthority:
     """Builds a CA record that looks like a finished rotation to `ca`, which nodes and children already handle."""
-    ca_record = deepcopy(trust.fact)
+    ca_record = deepcopy(trust.record)
     ca_record.certificates[:] = [to_der(ca)]
     for certificate in trust.certificates:
         if not trust.is_withdrawn(certificate):

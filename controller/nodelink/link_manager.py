@@ -1,4 +1,4 @@
-"""State that all agent sessions of one replica share: links, admission, replay slots and staged backlogs."""
+"""State that all agent sessions of one replica share: links, the connect queue, replay slots and staged backlogs."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.content.blobs import BlobStore
 from controller.fleet.attention.signals import StrayAgent
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import LinkTiming
 from controller.fleet.state_view import find_node_placement
-from controller.nodelink.admission import AdmissionQueue
 from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.command_dispatch import Dispatcher
+from controller.nodelink.connect_queue import ConnectQueue
 from controller.nodelink.connectivity import ConnectivityRecorder
 from controller.nodelink.drift_correction import DriftCorrector
 from controller.nodelink.duplicate_agents import DuplicateAgents
@@ -34,7 +35,6 @@ from controller.nodelink.staging import SuspendedReplays
 from controller.nodelink.stray_agents import StrayAgents
 from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.nodelink.trust_updates import TrustUpdates
-from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.node_rules import OPERATE
 from controller.replica.replica import Replica
@@ -76,7 +76,7 @@ class LinkManager:
             replica.state,
             lambda: is_autonomy_restricted(replica, OPERATE),
         )
-        self.admission = AdmissionQueue(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
+        self.connect_queue = ConnectQueue(self.links, agents.reconnect_limit_per_s, agents.arrivals_per_s)
         #: Limits concurrent replays of large backlogs. Slots are granted in FIFO order.
         self.replay_slots = asyncio.Semaphore(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
@@ -141,7 +141,7 @@ class LinkManager:
     def evict_previous_link(self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt) -> None:
         """Prepares for a new link by closing the node's previous link, if any.
 
-        A connection from the same agent run always replaces the previous link. An agent uses one stream at a time,
+        A connection from the same agent instance always replaces the previous link. An agent uses one stream at a time,
         directly or through a relay, so it has already abandoned the previous stream.
 
         Raises:
@@ -149,8 +149,11 @@ class LinkManager:
         """
         existing_link, now_s = self.links.get(hello.node), attempt.at_s
         if existing_link is not None:
-            same_run = (existing_link.run, existing_link.source) == (hello.run, hello.source)
-            if self.links.is_alive(existing_link, now_s) and not same_run:
+            same_instance = (existing_link.agent_instance_id, existing_link.source) == (
+                hello.agent_instance_id,
+                hello.source,
+            )
+            if self.links.is_alive(existing_link, now_s) and not same_instance:
                 existing_link.duplicate_attempt = attempt
                 self._contested_nodes.add(hello.node)
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
@@ -165,7 +168,7 @@ class LinkManager:
                     "connection to time out",
                     max(1.0, wait_s),
                 )
-            if same_run:
+            if same_instance:
                 path = f"through relay {attempt.relay}" if attempt.relay else "directly"
                 message = f"node {existing_link.node} has reconnected {path}"
                 existing_link.close(nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False)

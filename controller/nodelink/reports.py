@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 
+from controller.content.blobs import MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
+from controller.content.owners import ContentClaim
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.nodelink.budgets import NodeBudgets
@@ -35,15 +37,13 @@ from controller.nodelink.report_events import (
     get_latest_snapshot_sequences,
     sanitize_report,
 )
-from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, InvalidChunk, StoreFull
 from controller.replica.journal import Journal
-from controller.replica.owners import ContentClaim
 from controller.replica.retrying_commits import commit, wait_for_log_space
 from controller.scheduling.pacer import Pacer
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.digests import is_digest
 from souverix.formatting import quote_truncated
+from souverix.trust.digests import is_digest
 from souverix.v1 import observation_pb2
 
 _log = logging.getLogger(__name__)

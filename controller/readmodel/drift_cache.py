@@ -23,17 +23,17 @@ from controller.fleet.assignment.redundancy_groups import find_group_rule
 from controller.fleet.assignment.report import list_failed_targets
 from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
-from controller.fleet.drift_onset import find_drift_onset
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
 from controller.fleet.state_view import Bodies
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.config_files import describe_file_drift, get_node_labels
 from controller.fleet.supply.installed import to_installed_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.component_views import ComponentVersions
 from controller.fleet.twin.drift import NodeDrift
+from controller.fleet.twin.drift_onset import find_drift_onset
 from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import NEVER
@@ -163,7 +163,7 @@ def _iter_assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
     """Yields the parts of a node's assignment that affect its drift, serialized for hashing."""
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
-    assignment = (node.facts, node.domain, node.subject, node.record)
+    assignment = (node.state_view, node.domain, node.subject, node.record)
     yield bytes([record.is_in_transit(*assignment), record.has_revoked_writer(*assignment), *is_selected])
     yield record.get_assignment_cache_key(node.record)
 
@@ -293,7 +293,7 @@ class DomainInputsCache:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
-            if owner := AdmissionPolicy(self._state, self.now_ms).find_enforcing_domain(domain):
+            if owner := SupplyPolicyEvaluator(self._state, self.now_ms).find_enforcing_domain(domain):
                 parts.append(f"enforced by {owner}".encode())
             levels = get_inherited_constraints(self._state, domain)
             if any(level.blocker for level in levels):
@@ -336,7 +336,7 @@ class DomainInputsCache:
         write = self._state.winner(key)
         values = (
             history.name,
-            write and (write.dot, self._state.effective_stamp(key, write)),
+            write and (write.dot, self._state.effective_hlc(key, write)),
             *map(id_or_empty, (history.current, history.target, history.stable, history.baseline)),
             history.local_retries,
             [(revision.id, revision.is_aborted, revision.time_ms) for revision in history.revisions],

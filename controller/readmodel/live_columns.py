@@ -49,7 +49,6 @@ from controller.readmodel.trust_scores import invalidate_trust_after_commit
 from controller.scheduling.time_slices import BacklogSlicer, RpcPriority, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
-    ADMISSION,
     AUTHORITY,
     DOMAIN_SPEC,
     EXISTENCE,
@@ -57,8 +56,9 @@ from federation.events.aspects import (
     LOCAL_REPORT,
     NODE_ASSIGNMENT,
     RETIREMENT,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     SUPPLY_POLICY,
+    TIMESTAMP_CAP,
 )
 from federation.events.codec import aspect_by_name
 from federation.events.identifiers import Aspect, Key
@@ -117,7 +117,7 @@ _Summaries = dict[str, tuple[NodeSummary | None, RowInputs]]
 CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
     ACTUAL_STATE: NodeChange.MEASUREMENTS,
     LOCAL_REPORT: NodeChange.MEASUREMENTS,
-    LINK_STATE: NodeChange.FACTS,
+    LINK_STATE: NodeChange.RECORDS,
     NODE_ASSIGNMENT: NodeChange.PROGRESS,
 }
 
@@ -552,7 +552,7 @@ class LiveColumns:
                 changed_subjects.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is not None:
                 rows.append(row)
-        self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
+        self._notify_listeners(np.array(rows, np.int64), NodeChange.RECORDS)
         self._notify_watchers(changed_subjects)
         return changed_subjects
 
@@ -618,7 +618,7 @@ class LiveColumns:
             if subject.startswith(_POLICY_COLLECTIONS) or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-            elif key.aspect in (ADMISSION, AUTHORITY, STREAM_SEALED):
+            elif key.aspect in (TIMESTAMP_CAP, AUTHORITY, STREAM_REVOKED):
                 self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:

@@ -27,7 +27,6 @@ from controller.fleet.assignment.redundancy_groups import has_serving_component
 from controller.fleet.assignment.report import LatestReport
 from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
-from controller.fleet.drift_onset import get_step_times_ms
 from controller.fleet.held_reports import select_latest_report
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
@@ -53,6 +52,7 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.connectivity import get_recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.drift_onset import get_step_times_ms
 from controller.fleet.twin.measurements import clear_measurements, hash_report, is_measured, remove_invalid_measurements
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
 from controller.fleet.twin.value_limits import DomainLimits, LimitResults
@@ -90,7 +90,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
 from federation.state.scan import StateScan
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
@@ -554,7 +554,7 @@ def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
-def _hash_lineage(lineage: facts_pb2.NodeSbom) -> int:
+def _hash_lineage(lineage: records_pb2.NodeSbom) -> int:
     newest_entries = {
         entry.component: (entry.digest, entry.artifact) for entry in reversed([*lineage.versions, *lineage.releases])
     }

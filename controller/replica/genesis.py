@@ -7,18 +7,18 @@ from collections.abc import Sequence
 from controller.pki.signing import Ed25519Signer
 from federation.events.chain import compute_key_id
 from federation.events.incarnations import FIRST_INCARNATION, choose_generation
-from federation.rules.root_succession import RootSigner, genesis_message, list_genesis_hashes
+from federation.rules.root_key_rotation import RootSigner, genesis_message, list_genesis_hashes
 from federation.writes.domains import FIRST_TERM
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, signing_key_pb2
 
 
-def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str) -> facts_pb2.Genesis:
+def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str) -> records_pb2.Genesis:
     """Creates the federation's first record, signed with the root key.
 
     The record assigns the root `domain` to `controller`, and authorizes `key` as the controller's signing key.
     """
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(
             domain=domain,
@@ -32,7 +32,7 @@ def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, dom
             ),
             reason="genesis",
         ),
-        key=facts_pb2.KeyGrant(controller=controller, domain=domain, key_id=key.key_id, public_key=key.public_key),
+        key=records_pb2.KeyGrant(controller=controller, domain=domain, key_id=key.key_id, public_key=key.public_key),
     )
     genesis.signature = root.sign(genesis_message(genesis))
     return genesis
@@ -41,12 +41,12 @@ def create_genesis(root: Ed25519Signer, key: Ed25519Signer, controller: str, dom
 def create_later_genesis(
     root: RootSigner,
     public_key: bytes,
-    previous: Sequence[facts_pb2.Genesis],
+    previous: Sequence[records_pb2.Genesis],
     wall_ms: int,
-    successions: Sequence[signing_key_pb2.RootSuccession] = (),
+    rotations: Sequence[signing_key_pb2.RootKeyRotation] = (),
     *,
     revokes_former_keys: bool,
-) -> facts_pb2.Genesis:
+) -> records_pb2.Genesis:
     """Grants a new signing key to the root controller. Only a replacement starts a new key generation.
 
     Args:
@@ -54,22 +54,22 @@ def create_later_genesis(
         public_key: The controller's new raw public key.
         previous: At least one earlier genesis. The new generation is higher than theirs, even if the clock is wrong.
         wall_ms: The current time, in milliseconds since the epoch.
-        successions: The chain that leads to `root`, if the root key has been rotated.
+        rotations: The chain that leads to `root`, if the root key has been rotated.
         revokes_former_keys: True for a replacement, and False for a planned key change.
     """
     latest = max(previous, key=lambda each: (each.key.first_incarnation, len(each.previous_hashes)))
     last_generation = latest.key.first_incarnation or FIRST_INCARNATION
-    genesis = facts_pb2.Genesis(
+    genesis = records_pb2.Genesis(
         domain=latest.domain,
         authority=latest.authority,
-        key=facts_pb2.KeyGrant(
+        key=records_pb2.KeyGrant(
             controller=latest.key.controller,
             domain=latest.domain,
             key_id=compute_key_id(public_key),
             public_key=public_key,
         ),
         previous_hashes=list(dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))),
-        successions=successions,
+        rotations=rotations,
         revokes_former_keys=revokes_former_keys,
     )
     if revokes_former_keys:

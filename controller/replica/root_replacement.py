@@ -21,7 +21,7 @@ from federation.errors import WrongState
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import is_genesis_pending, write_genesis_step
-from souverix.internal.v1.facts_pb2 import CertificateAuthority, RootReplacement
+from souverix.internal.v1.records_pb2 import CertificateAuthority, RootReplacement
 from souverix.trust.certificates import parse_der
 from souverix.v1 import audit_pb2
 
@@ -92,7 +92,7 @@ def _build_ca_record(proposal: Proposal, replacement: RootReplacement) -> Certif
     record = replace_cas(trust, ca, f"replaced-{key.key_id}", proposal.wall_ms)
     record.rotation.compromise_time.FromMilliseconds(backup_ms)
     for withdrawal in record.withdrawn:
-        if withdrawal.certificate in trust.fact.certificates:
+        if withdrawal.certificate in trust.record.certificates:
             earlier_ms = withdrawal.compromise_time.ToMilliseconds() or backup_ms
             withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, backup_ms))
     if record.roots and replacement.root_certificate not in record.roots:

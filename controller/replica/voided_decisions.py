@@ -28,14 +28,14 @@ from federation.events.aspects import (
     RETIREMENT,
     REVOCATION,
     ROLE_BINDING,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Aspect, Key, StreamId
 from federation.state import dropped_events
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
-from souverix.internal.v1.facts_pb2 import DroppedEvents
+from souverix.internal.v1.records_pb2 import DroppedEvents
 from souverix.v1.backup_pb2 import LOSS_KIND_VOIDED_DECISION, Loss
 
 #: Length at which reported names are truncated. Only a compromised controller reports longer ones.
@@ -45,7 +45,7 @@ MAX_NAME_LENGTH = 200
 _DESCRIPTIONS: dict[tuple[str, str], tuple[Aspect, str]] = {
     (collection, aspect): (aspect, description)
     for collection, aspect, description in (
-        ("controllers", STREAM_SEALED, "controller revocation"),
+        ("controllers", STREAM_REVOKED, "controller revocation"),
         ("domains", RETIREMENT, "retirement"),
         ("domains", CERTIFICATE_AUTHORITY, "CA change"),
         ("revocations", REVOCATION, "certificate revocation"),
@@ -60,7 +60,7 @@ class _Event(NamedTuple):
     subject: str
     aspect: str
     principal: str
-    stamp: int
+    hlc: int
     summary: str = ""
 
 
@@ -76,7 +76,7 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
     state, seen = replica.state, set[_Event]()
     for reporter, report in _iter_reports(state, replica.identity.domain):
         events = [
-            _Event(report.domain, event.subject, event.aspect, event.principal, event.stamp, event.summary)
+            _Event(report.domain, event.subject, event.aspect, event.principal, event.hlc, event.summary)
             for event in report.events
             if event.controller == state.controller
         ]
@@ -124,7 +124,7 @@ def _decrypt_copy(ciphertext: bytes, ciphers: Sequence[StorageCipher]) -> _Event
             content = event_pb2.MembershipCopy.Content.FromString(plaintext)
             event = event_pb2.Event.FromString(content.event)
             aspect = event.WhichOneof("body") or ""
-            return _Event(content.domain, event.subject, aspect, event.principal, event.stamp)
+            return _Event(content.domain, event.subject, aspect, event.principal, event.hlc)
     return None
 
 
@@ -147,7 +147,7 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
         return None
     time = "an invalid time"
     with suppress(ValueError):
-        time = f"{datetime.fromtimestamp(hlc_to_ms(event.stamp) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        time = f"{datetime.fromtimestamp(hlc_to_ms(event.hlc) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
     return Loss(
         kind=LOSS_KIND_VOIDED_DECISION,
         domain=domain,
@@ -160,7 +160,7 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
 
 def _build_command(aspect: Aspect, domain: str, name: str) -> str:
     """Returns the arguments that repeat a decision, or else show the current value. `name` is untrusted."""
-    if aspect == STREAM_SEALED:
+    if aspect == STREAM_REVOKED:
         return f"federation revoke-controller {shlex.quote(name.lstrip('-'))} --reason repeated"
     if aspect == RETIREMENT:
         return f"federation confirm-membership --exclude {domain} --reason repeated"

@@ -9,11 +9,11 @@ from functools import partial
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
+from controller.content.blobs import BlobStore, ChunkMissing, chunk_digests
+from controller.content.content_feed import incomplete_reason
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import ContentNotCopied
 from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, iter_deleted_nodes
-from controller.replica.blobs import BlobStore, ChunkMissing, chunk_digests
-from controller.replica.content_feed import incomplete_reason
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.restricted_data import check_reader
@@ -21,8 +21,8 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.state.data_policy import BLOBS, restricting_domain
-from souverix.trust.digests import is_digest
 from souverix.formatting import quote_truncated
+from souverix.trust.digests import is_digest
 from souverix.v1 import node_pb2, observation_pb2
 
 

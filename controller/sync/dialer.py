@@ -30,7 +30,7 @@ from controller.sync.pending_grants import (
     describe_rejected_grant,
 )
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
-from federation.events.aspects import STREAM_SEALED
+from federation.events.aspects import STREAM_REVOKED
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
@@ -57,7 +57,7 @@ STABLE_AFTER_S = 10.0
 #: Maximum delay between connection attempts in periodic or opportunistic mode.
 MAX_PROBE_INTERVAL_S = 15.0
 
-#: Maximum gRPC message size: one frame of merged event runs and its envelope, plus headroom.
+#: Maximum gRPC message size: one frame of merged event batches and its envelope, plus headroom.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Delay before retrying the switch to a renewed certificate.
@@ -265,7 +265,7 @@ class ParentDialer:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
             # A bundle can deliver the revocation of the very host that this session is connected to.
             elif tls is not None and any(
-                key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_SEALED)
+                key.domain in driver.session.scope.ancestors for key in applied_commit.select_keys(STREAM_REVOKED)
             ):
                 message = "an upstream controller was revoked; reconnecting to verify the parent again"
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
@@ -318,7 +318,7 @@ class ParentDialer:
         """Sends proof of membership to a parent that does not recognize this controller. Returns a status message."""
         controller, parent = self._replica.config.controller, self._parent.controller
         grant = await search_log(self._replica, read_grant(self._replica.state, controller.domain, parent))
-        if not grant.runs:
+        if not grant.batches:
             return describe_missing_grant(parent)
         try:
             response = await sync_pb2_grpc.SyncServiceStub(channel).PresentGrant(

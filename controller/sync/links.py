@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from controller.auth.caller import Caller
+from controller.content.blobs import BlobStore
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import InSyncPeriod, append_period, known_until_s
-from controller.replica.blobs import BlobStore
 from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
@@ -207,7 +207,7 @@ class Links:
             self._close_replaced_session(previous_driver, driver)
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
-        self.feeds.send_stamp(driver)
+        self.feeds.send_digest(driver)
         streams = driver.session.scope.get_shared_streams()
         for domain, vector in self._replica.durability.vectors().items():
             positions = {stream: vector[stream] for stream in streams if stream in vector}
@@ -287,9 +287,9 @@ class Links:
         caller = Caller(f"controller:{session.peer}", driver.address, issued_by=session.peer_domain)
         await self._local.audit_denial(f"souverix.internal.v1.SyncService/{frame}", caller, error)
 
-    def on_runs_received(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
+    def on_batches_received(self, driver: SessionDriver, batches: Sequence[event_pb2.EventBatch]) -> None:
         """Requests the blobs that incoming events reference."""
-        self._blob_exchange.on_runs_received(driver, runs)
+        self._blob_exchange.on_batches_received(driver, batches)
 
     # Views.
 

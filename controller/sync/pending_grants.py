@@ -15,9 +15,9 @@ from controller.fleet.attention.signals import RejectedGrant, UnknownToParent
 from controller.replica.replica import Replica
 from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
-from federation.sync.grants import Grant, GrantRejected, admission_blocker, lost_incarnation, verify_grant
+from federation.sync.grants import Grant, GrantRejected, find_grant_blocker, lost_incarnation, verify_grant
+from souverix.files import write_durably
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from souverix.trust.durable_files import write_durably
 from souverix.v1.authority_pb2 import AuthorityRecord
 
 _log = logging.getLogger(__name__)
@@ -85,19 +85,19 @@ class PendingGrants:
     def pending(self) -> dict[str, Grant]:
         """Returns the grants that an administrator can currently admit, keyed by controller ID."""
         state = self._replica.state
-        return {name: grant for name, grant in self._grants.items() if not admission_blocker(state, grant)}
+        return {name: grant for name, grant in self._grants.items() if not find_grant_blocker(state, grant)}
 
     def verify(self, signed_grant: SignedGrant) -> Grant:
         """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
         state = self._replica.state
         grant = verify_grant(state, self._replica.config.controller.domain, signed_grant)
-        if reason := admission_blocker(state, grant):
+        if reason := find_grant_blocker(state, grant):
             raise GrantRejected(reason)
         return grant
 
     def record_rejection(self, signed_grant: SignedGrant, error: GrantRejected) -> None:
         """Reports a bundle's rejected grant at this controller, because no reply crosses the air gap."""
-        if is_valid_id(domain := signed_grant.runs[0].stream.domain):
+        if is_valid_id(domain := signed_grant.batches[0].stream.domain):
             self.rejected[domain] = RejectedGrant(domain, str(error))
             if len(self.rejected) > MAX_REJECTED_GRANTS:
                 del self.rejected[next(iter(self.rejected))]
@@ -119,9 +119,9 @@ class PendingGrants:
 
     def _store(self, grant: Grant) -> None:
         self._directory.mkdir(exist_ok=True)
-        data = SignedGrant(runs=grant.runs).SerializeToString()
+        data = SignedGrant(batches=grant.batches).SerializeToString()
         write_durably(self._directory / grant.controller, data, private=True)
 
 
 def _count_events(grant: Grant) -> int:
-    return sum(len(run.events) for run in grant.runs)
+    return sum(len(batch.events) for batch in grant.batches)

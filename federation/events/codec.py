@@ -26,7 +26,7 @@ Term = tuple[int, ...]
 
 _Body = TypeVar("_Body")
 
-#: Number of cached stream IDs. Every run and acknowledgement carries a stream ID.
+#: Number of cached stream IDs. Every batch and acknowledgement carries a stream ID.
 STREAM_ID_CACHE_SIZE: Final = 16_384
 
 #: Number of cached validation results. This covers a few thousand nodes in about 4 MiB.
@@ -73,7 +73,7 @@ class Write(NamedTuple, Generic[B]):
 
     origin: Origin
     sequence: int
-    stamp: int
+    hlc: int
     subject: str
     aspect: Aspect[B]
     context: CausalContext
@@ -97,9 +97,9 @@ class Write(NamedTuple, Generic[B]):
         return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
 
     @property
-    def beside_master(self) -> bool:
+    def by_non_master(self) -> bool:
         """Whether a controller other than the master-of-record made this write under the last-write-wins strategy."""
-        return self.last_write_wins and self.event().beside_master
+        return self.last_write_wins and self.event().by_non_master
 
     def event(self) -> event_pb2.Event:
         """Parses and returns the full event message."""
@@ -136,8 +136,8 @@ def _remember_valid(event_hash: int) -> None:
 
 
 _parse = event_pb2.Event.FromString
-_parse_run = event_pb2.RunEvents.FromString
-_parse_rare_fields = event_pb2.RunRareFields.FromString
+_parse_batch = event_pb2.BatchEvents.FromString
+_parse_rare_fields = event_pb2.BatchRareFields.FromString
 _new: Final[Callable[[type, tuple[Any, ...]], Any]] = tuple.__new__
 
 #: The aspects of each lane, by name.
@@ -145,8 +145,8 @@ _ASPECTS_BY_LANE: Final[dict[Lane, dict[str | None, Aspect]]] = {
     lane: {name: aspect for name, aspect in ASPECTS.items() if aspect.lane is lane} for lane in Lane
 }
 
-#: Minimum run length for batch decoding. Shorter runs are faster to decode one event at a time.
-MIN_BATCH_DECODE_EVENTS: Final = 4
+#: Minimum batch length for bulk decoding. Shorter batches are faster to decode one event at a time.
+MIN_BULK_DECODE_EVENTS: Final = 4
 
 #: Fast `Write` constructor that takes a tuple of all fields in order.
 as_write: Final[Callable[[tuple[Any, ...]], Write]] = functools.partial(tuple.__new__, Write)
@@ -171,18 +171,20 @@ class EventDecoder:
         aspect = get_event_aspect(stream, event)
         return None if aspect is None else self._build_write(stream.origin, sequence, event, aspect, raw)
 
-    def decode_run(self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]) -> list[Write | None]:
-        """Like `decode`, but decodes a whole run in one pass, which is three times faster per event."""
-        first_sequence = run.first_sequence
-        if len(events) < MIN_BATCH_DECODE_EVENTS:
+    def decode_batch(
+        self, stream: StreamId, batch: event_pb2.EventBatch, events: Sequence[bytes]
+    ) -> list[Write | None]:
+        """Like `decode`, but decodes a whole batch in one pass, which is three times faster per event."""
+        first_sequence = batch.first_sequence
+        if len(events) < MIN_BULK_DECODE_EVENTS:
             return [
                 self.decode(stream, sequence, encoded_event)
                 for sequence, encoded_event in enumerate(events, first_sequence)
             ]
-        data = run.SerializeToString()
+        data = batch.SerializeToString()
         try:
-            parsed_events = _parse_run(data).events[:]
-            # Reading a field costs as much as building the write, so skip the fields that no event in the run sets.
+            parsed_events = _parse_batch(data).events[:]
+            # Reading a field costs as much as building the write, so skip the fields that no event in the batch sets.
             rare_fields = _parse_rare_fields(data).events
         except DecodeError:
             # An event is invalid or at the maximum nesting depth. Fall back to decoding one event at a time.
@@ -212,7 +214,7 @@ class EventDecoder:
             fields = (
                 origin,
                 sequence,
-                event.stamp,
+                event.hlc,
                 event.subject,
                 aspect,
                 (_new(Dot, (origin, own_previous_sequence)),) if own_previous_sequence else EMPTY_CONTEXT,
@@ -252,7 +254,7 @@ class EventDecoder:
             (
                 origin,
                 sequence,
-                event.stamp,
+                event.hlc,
                 event.subject,
                 aspect,
                 context,
@@ -305,7 +307,7 @@ def encode_event(
     aspect: Aspect,
     body: Any,
     *,
-    stamp: int,
+    hlc: int,
     context: CausalContext,
     term: Term,
     request_id: str,
@@ -324,7 +326,7 @@ def encode_event(
 
     Pass `deletes` only for a deletion. The body is serialized separately and appended, which avoids a copy.
     """
-    header = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
+    header = event_pb2.Event(hlc=hlc, subject=subject, term=term, principal=principal)
     _set_context(header, origin, context)
     if request_id:
         header.request_id = request_id
@@ -335,7 +337,7 @@ def encode_event(
         header.resolves.extend(dot_to_message(dot) for dot in resolves)
     if last_write_wins:
         header.last_write_wins = True
-        header.beside_master = unconfirmed or not is_master
+        header.by_non_master = unconfirmed or not is_master
     if deletes is not None:
         header.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:
@@ -361,12 +363,12 @@ def with_context(raw: bytes, origin: Origin, context: CausalContext, resolves: C
     return event.SerializeToString(deterministic=True)
 
 
-def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:
+def with_audit_timestamp(write: Write, audit_hlc: int) -> Write:
     """Returns a copy of an uncommitted write that refers to its audit entry by timestamp.
 
     Protobuf merges concatenated messages, so the field can be appended without parsing the event.
     """
-    encoded_event = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
+    encoded_event = write.raw + event_pb2.Event(audit_hlc=audit_hlc).SerializeToString()
     if hash(write.raw) in _valid_events:
         _remember_valid(hash(encoded_event))  # The body is unchanged, so it needs no second validation.
     return write._replace(raw=encoded_event)

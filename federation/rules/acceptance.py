@@ -1,9 +1,9 @@
-"""Decides whether a received run of events can be applied.
+"""Decides whether a received batch of events can be applied.
 
-A run is applied once this controller has applied its prerequisites: the signing key, the writer's grant, and the
-authority terms of any authority records and key grants in it. Until then the run is PENDING. If no record that is still
-replicating could make the run valid, it is QUARANTINED. In both cases the run is stored unapplied and rechecked
-whenever control records change.
+A batch is applied once this controller has applied its prerequisites: the signing key, the writer's grant, and the
+authority terms of any authority records and key grants in it. Until then the batch is PENDING. If no record that is
+still replicating could make the batch valid, it is QUARANTINED. In both cases the batch is stored unapplied and
+rechecked whenever control records change.
 
 The checks use stream positions and never arrival times, so the result does not depend on the order of delivery.
 """
@@ -13,18 +13,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.aspects import (
-    ADMISSION,
     AUTHORITY,
+    BATCH_DECISION,
     CERTIFICATE_AUTHORITY,
     DECLARED,
     GENESIS,
     KEY_GRANT,
     KEY_RETIREMENT,
-    ROOT_SUCCESSION,
-    RUN_DECISION,
-    STREAM_SEALED,
+    ROOT_KEY_ROTATION,
+    STREAM_REVOKED,
+    TIMESTAMP_CAP,
 )
-from federation.events.chain import seal_message
+from federation.events.chain import signature_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.events.incarnations import (
@@ -35,8 +35,8 @@ from federation.events.incarnations import (
 )
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing
-from federation.rules.root_succession import ROOT_UNKNOWN
-from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
+from federation.rules.root_key_rotation import ROOT_UNKNOWN
+from souverix.internal.v1 import aspect_pb2, event_pb2, records_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 
 #: Aspects that only an upstream controller may write in a domain. The exception is the root domain's CA, which the root
@@ -61,7 +61,7 @@ COUNTER_TOO_HIGH = "COUNTER_TOO_HIGH"
 #: Maximum increase of a term by one record. A transfer adds 1, but a restore can lose transfers.
 MAX_TERM_STEP = 1 << 20
 
-#: Reasons that leave a run pending. Any other reason quarantines it.
+#: Reasons that leave a batch pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
     {KEY_UNKNOWN, ROOT_UNKNOWN, "DOMAIN_UNKNOWN", "TERM_UNKNOWN", KEY_NOT_VALID, "DECISION_AHEAD", CONTEXT_UNKNOWN}
 )
@@ -82,22 +82,24 @@ def adopt_genesis(write: Write | None, stream: StreamId, keys: KeyRing, table: A
     return True
 
 
-def is_genesis_run(stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing) -> bool:
-    """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
+def is_genesis_batch(
+    stream: StreamId, signature: event_pb2.BatchSignature, first_write: Write | None, keys: KeyRing
+) -> bool:
+    """Returns whether a batch starts with a valid genesis, and is signed with the key that this genesis grants."""
     genesis = read_valid_genesis(first_write, stream, keys)
-    message = seal_message(stream, seal.sequence, seal.chain_hash)
+    message = signature_message(stream, signature.sequence, signature.chain_hash)
     return (
         genesis is not None
-        and genesis.key.key_id == seal.key_id
-        and keys.verifier.verify(genesis.key.public_key, message, seal.signature)
+        and genesis.key.key_id == signature.key_id
+        and keys.verifier.verify(genesis.key.public_key, message, signature.value)
     )
 
 
-def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> facts_pb2.Genesis | None:
+def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> records_pb2.Genesis | None:
     """Returns the genesis in `write` if the root key has signed it for this stream, or else None."""
     if write is None or write.aspect != GENESIS:
         return None
-    genesis: facts_pb2.Genesis = write.body()
+    genesis: records_pb2.Genesis = write.body()
     is_valid = (
         (genesis.domain, genesis.key.controller) == (stream.domain, stream.origin.controller)
         and get_generation(stream.origin.incarnation) == (genesis.key.first_incarnation or FIRST_INCARNATION)
@@ -109,9 +111,9 @@ def read_valid_genesis(write: Write | None, stream: StreamId, keys: KeyRing) -> 
 
 def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, table: AuthorityTable) -> bool:
     """Returns whether the root controller is revoking its earlier key generations (`writes.root_replacement`)."""
-    if write is None or write.aspect != STREAM_SEALED:
+    if write is None or write.aspect != STREAM_REVOKED:
         return False
-    body: facts_pb2.StreamSealed = write.body()
+    body: records_pb2.StreamRevocation = write.body()
     author, generation = stream.origin.controller, get_generation(stream.origin.incarnation)
     return (
         (body.controller, body.domain, body.deferred_by) == (author, stream.domain, "")
@@ -124,43 +126,43 @@ def _is_root_replacement(stream: StreamId, write: Write | None, keys: KeyRing, t
     )
 
 
-def check_run(
+def check_batch(
     stream: StreamId,
-    seal: event_pb2.Seal,
+    signature: event_pb2.BatchSignature,
     first_write: Write | None,
     keys: KeyRing,
     table: AuthorityTable,
     *,
     verified: bool,
 ) -> str:
-    """Checks that an event run is signed with a key that is authorized for its stream.
+    """Checks that an event batch is signed with a key that is authorized for its stream.
 
-    Returns a rejection reason, or an empty string if the run is valid. `first_write` is the run's first unapplied
+    Returns a rejection reason, or an empty string if the batch is valid. `first_write` is the batch's first unapplied
     event. Set `verified` if the signature has already been checked.
     """
     controller = stream.origin.controller
-    if not keys.has_key(controller, seal.key_id):
+    if not keys.has_key(controller, signature.key_id):
         adopt_genesis(first_write, stream, keys, table)
-        if not keys.has_key(controller, seal.key_id):
+        if not keys.has_key(controller, signature.key_id):
             is_genesis = first_write is not None and first_write.aspect == GENESIS
             return ROOT_UNKNOWN if is_genesis else KEY_UNKNOWN
-    if not verified and not keys.is_seal_valid(stream, seal):
-        return "SEAL_INVALID"
+    if not verified and not keys.is_signature_valid(stream, signature):
+        return "BATCH_SIGNATURE_INVALID"
     domain = stream.domain
     if table.get_path(domain) is None:
         parent = _get_declared_parent(stream, first_write)
         if _is_root_replacement(stream, first_write, keys, table):
             # These positions may be what makes the domain's declaration valid.
             parent = keys.find_domain(controller) or ""
-        if not parent or not _is_within_any(table, parent, keys.find_domains_of_key(controller, seal.key_id)):
+        if not parent or not _is_within_any(table, parent, keys.find_domains_of_key(controller, signature.key_id)):
             return "DOMAIN_UNKNOWN"
         domain = parent
-    return keys.check_entitlement(stream, domain, seal.sequence, seal.key_id, table)
+    return keys.check_entitlement(stream, domain, signature.sequence, signature.key_id, table)
 
 
 def is_domain_pending(stream: StreamId, first_write: Write | None, table: AuthorityTable) -> bool:
     """Returns whether the stream's domain is not in the tree, and its next event does not declare it."""
-    if first_write and first_write.aspect == STREAM_SEALED and first_write.body().positions_only:
+    if first_write and first_write.aspect == STREAM_REVOKED and first_write.body().positions_only:
         return False
     return table.get_path(stream.domain) is None and not _get_declared_parent(stream, first_write)
 
@@ -173,27 +175,29 @@ def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
     return record.parent if record.domain == stream.domain else ""
 
 
-def check_event(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable) -> str:
-    """Checks one event in a valid run. Returns a rejection reason, or an empty string if the event can be applied.
+def check_event(
+    stream: StreamId, write: Write, signature: event_pb2.BatchSignature, keys: KeyRing, table: AuthorityTable
+) -> str:
+    """Checks one event in a valid batch. Returns a rejection reason, or an empty string if the event can be applied.
 
-    The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `seal` is
-    the seal of the enclosing run.
+    The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `signature`
+    is the signature of the enclosing batch.
     """
     if _is_root_replacement(stream, write, keys, table):
         is_new_key = any(
             entitlement.first_incarnation > write.body().incarnation
-            for entitlement in keys.entitlements(stream.origin.controller, seal.key_id)
+            for entitlement in keys.entitlements(stream.origin.controller, signature.key_id)
         )
         return "" if is_new_key else KEY_NOT_VALID
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
         reason = check_granting_write(stream, write, keys, table)
-    elif write.aspect == ADMISSION:
+    elif write.aspect == TIMESTAMP_CAP:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_RETIREMENT:
-        reason = _check_key_retirement(stream, write.body(), seal, keys)
-    elif write.aspect == ROOT_SUCCESSION:
-        reason = _check_root_succession(stream, write.body(), keys, table)
+        reason = _check_key_retirement(stream, write.body(), signature, keys)
+    elif write.aspect == ROOT_KEY_ROTATION:
+        reason = _check_root_key_rotation(stream, write.body(), keys, table)
     if reason or table.is_term_known(stream.domain, write.term):
         return reason
     # Nobody can repeat a lost transfer in a retired domain.
@@ -231,9 +235,9 @@ def check_granting_write(stream: StreamId, write: Write, keys: KeyRing, table: A
     elif write.aspect in BATCH_DECISION_ASPECTS:
         if not _is_upstream(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
-        if write.aspect == RUN_DECISION and not _is_valid_decision(body):
+        if write.aspect == BATCH_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
-        if write.aspect == STREAM_SEALED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
+        if write.aspect == STREAM_REVOKED and (body.positions_only or not is_valid_incarnation(body.incarnation)):
             return "DECISION_INVALID"
     return COUNTER_TOO_HIGH if _is_fast_forward(write, keys, table) else ""
 
@@ -245,7 +249,7 @@ def _is_fast_forward(write: Write, keys: KeyRing, table: AuthorityTable) -> bool
         return bool(body.term > table.highest_terms.get(body.domain, 0) + MAX_TERM_STEP)
     if write.aspect == KEY_GRANT and is_valid_incarnation(body.first_incarnation):
         return not keys.is_generation_plausible(body.controller, body.first_incarnation)
-    if write.aspect == STREAM_SEALED:
+    if write.aspect == STREAM_REVOKED:
         return not keys.is_generation_plausible(body.controller, body.incarnation)
     return False
 
@@ -269,7 +273,7 @@ def _is_upstream(author: str, controller: str, domain: str, keys: KeyRing, table
     )
 
 
-def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
+def _is_valid_decision(body: records_pb2.UnappliedBatchDecision) -> bool:
     return (
         body.lane in LANES
         and body.decision in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD)
@@ -277,7 +281,9 @@ def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     )
 
 
-def _check_key_retirement(stream: StreamId, body: facts_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing) -> str:
+def _check_key_retirement(
+    stream: StreamId, body: records_pb2.KeyRetirement, signature: event_pb2.BatchSignature, keys: KeyRing
+) -> str:
     """Checks that a key is retired by its own controller, with a key that replaces it. Returns a reason if not."""
     is_valid = (body.controller, body.domain) == (stream.origin.controller, stream.domain) and len(
         body.stream_digests
@@ -285,12 +291,12 @@ def _check_key_retirement(stream: StreamId, body: facts_pb2.KeyRetirement, seal:
     if not is_valid:
         return "KEY_RETIREMENT_INVALID"
     # A grant that permits the retirement may still be replicating.
-    replaced = keys.find_replaced_keys(body.controller, body.domain, seal.key_id)
+    replaced = keys.find_replaced_keys(body.controller, body.domain, signature.key_id)
     return "" if body.key_id in replaced else KEY_NOT_VALID
 
 
-def _check_root_succession(
-    stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
+def _check_root_key_rotation(
+    stream: StreamId, body: signing_key_pb2.RootKeyRotation, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Checks a root key rotation. Any writer may publish it in the root domain, because both root keys sign it."""
     if table.get_path(stream.domain) != (stream.domain,):
@@ -299,7 +305,9 @@ def _check_root_succession(
     return rejection.value if rejection is not None else ""
 
 
-def _check_timestamp_cap(stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable) -> str:
+def _check_timestamp_cap(
+    stream: StreamId, record: records_pb2.TimestampCap, keys: KeyRing, table: AuthorityTable
+) -> str:
     """Checks a timestamp cap. Returns a rejection reason, or an empty string if it is valid.
 
     Only the origin and its upstream controllers may cap the origin's timestamps. Otherwise, any controller could use

@@ -4,7 +4,7 @@ A write and its audit entry are committed together, but they replicate in differ
 the audit streams of their ancestors. A restored controller can therefore recover a write and not its entry. The hash
 chain does not reveal this, because the remaining audit stream is a valid prefix.
 
-Each audited event carries the timestamp of its entry (`Event.audit_stamp`). A sequence number would not identify the
+Each audited event carries the timestamp of its entry (`Event.audit_hlc`). A sequence number would not identify the
 entry: a controller reuses sequence numbers after a disk rollback, and renumbers events when it repairs its log.
 """
 
@@ -59,19 +59,19 @@ class AuditGapFinder:
         #: Writes without an audit entry, by (controller, entry timestamp) and then by (domain, subject).
         self._unmatched_writes: dict[tuple[str, int], dict[tuple[str, str], _AuditedWrite]] = defaultdict(dict)
 
-    def add(self, stream: StreamId, run: event_pb2.Run) -> None:
-        """Records the audit entries or audited writes in a run."""
+    def add(self, stream: StreamId, batch: event_pb2.EventBatch) -> None:
+        """Records the audit entries or audited writes in a batch."""
         controller, incarnation = stream.origin
         current_incarnation = self._current_incarnations.get(controller)
         if current_incarnation is None:
             return
         if stream.lane is Lane.AUDIT:
-            for _, event in _parse_events(run):
-                self._entry_timestamps[controller].add(event.stamp)
-                self._unmatched_writes.pop((controller, event.stamp), None)
+            for _, event in _parse_events(batch):
+                self._entry_timestamps[controller].add(event.hlc)
+                self._unmatched_writes.pop((controller, event.hlc), None)
         elif incarnation < current_incarnation:
-            for sequence, event in _parse_events(run):
-                if event.audit_stamp and event.audit_stamp not in self._entry_timestamps[controller]:
+            for sequence, event in _parse_events(batch):
+                if event.audit_hlc and event.audit_hlc not in self._entry_timestamps[controller]:
                     self._add_unmatched(stream, sequence, event)
 
     def gaps(self) -> dict[StreamId, audit_pb2.AuditGap]:
@@ -88,9 +88,9 @@ class AuditGapFinder:
             return  # The write never took effect.
         if event.HasField("policy_revision") or event.HasField("secrets_added"):
             return  # The same write is listed under its resource.
-        writes = self._unmatched_writes[stream.origin.controller, event.audit_stamp]
+        writes = self._unmatched_writes[stream.origin.controller, event.audit_hlc]
         writes[stream.domain, event.subject] = _AuditedWrite(
-            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_run(sequence), event.audit_stamp)),
+            hlc_to_ms(stream_state.index.clamp_timestamp(stream_state.index.find_batch(sequence), event.audit_hlc)),
             stream.domain,
             stream.origin,
             event.subject[:MAX_NAME_CHARS],
@@ -98,9 +98,9 @@ class AuditGapFinder:
         )
 
 
-def _parse_events(run: event_pb2.Run) -> Iterator[tuple[int, event_pb2.Event]]:
+def _parse_events(batch: event_pb2.EventBatch) -> Iterator[tuple[int, event_pb2.Event]]:
     """Yields (sequence number, event) pairs. Skips corrupt events, which hash chain verification reports."""
-    for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+    for sequence, encoded_event in enumerate(batch.events, batch.first_sequence):
         with suppress(DecodeError):
             yield sequence, event_pb2.Event.FromString(encoded_event)
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 from zlib import crc32
 
-from federation.events.aspects import ADMISSION, AUTHORITY, DECLARED, GENESIS
+from federation.events.aspects import AUTHORITY, DECLARED, GENESIS, TIMESTAMP_CAP
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane, StreamId
 from federation.events.merge import Siblings
@@ -39,7 +39,7 @@ from souverix.internal.v1 import event_pb2
 MERGED_LANES: Final = (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY)
 
 #: The control records that `FederationState.rank` depends on.
-RANKING_ASPECTS: Final = frozenset[Aspect]({GENESIS, AUTHORITY, ADMISSION})
+RANKING_ASPECTS: Final = frozenset[Aspect]({GENESIS, AUTHORITY, TIMESTAMP_CAP})
 
 #: The field number in `Event.body` of each aspect that this release understands.
 ASPECT_NUMBERS: Final[Mapping[Aspect, int]] = {
@@ -176,6 +176,6 @@ def _hash_applied_events(state: DigestSource, stream: StreamId) -> int:
         chain_hash, unapplied_count = limit.chain_hash, 0
     result = int.from_bytes(chain_hash[:8]) * (2 * unapplied_count + 1)
     for first, last in progress.skipped:
-        # These terms telescope, so it does not matter how a skipped range was split into runs.
+        # These terms telescope, so it does not matter how a skipped range was split into batches.
         result += last**3 - (first - 1) ** 3
     return result

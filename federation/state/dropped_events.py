@@ -18,7 +18,7 @@ from typing import NamedTuple
 from federation.events.aspects import AUDIT, EXISTENCE, KEY_RETIREMENT, ROLE_BINDING
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
-from souverix.internal.v1 import facts_pb2, snapshot_pb2
+from souverix.internal.v1 import records_pb2, snapshot_pb2
 from souverix.v1.options_pb2 import Role
 
 #: Number of dropped events per domain (about 4 MB) that remain after an eviction, which starts at a quarter more.
@@ -41,7 +41,7 @@ class EventIdentity(NamedTuple):
     """The fields that still identify an event after it is reappended with a new sequence number."""
 
     controller: str
-    stamp: int
+    hlc: int
     subject: str
     aspect: Aspect
     principal: str
@@ -49,7 +49,7 @@ class EventIdentity(NamedTuple):
     summary: str
 
 
-def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
+def is_client_write(event: EventIdentity | records_pb2.DroppedEvent) -> bool:
     """Returns whether an event is a change that a client may have to repeat, rather than an automatic record."""
     return event.aspect != AUDIT and (
         bool(event.request_id) or not event.principal.startswith(("controller:", "node:"))
@@ -57,13 +57,13 @@ def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
 
 
 def _get_priority(event: EventIdentity) -> tuple[bool, bool, int]:
-    return is_client_write(event), event.aspect.contested, event.stamp
+    return is_client_write(event), event.aspect.contested, event.hlc
 
 
 def _get_event_identity(write: Write) -> EventIdentity:
     return EventIdentity(
         write.origin.controller,
-        write.stamp,
+        write.hlc,
         write.subject[:MAX_NAME_LENGTH],
         write.aspect,
         write.principal[:MAX_NAME_LENGTH],
@@ -119,12 +119,12 @@ class DroppedEvents:
                 self._records.pop(domain, None)
                 self.change_count += 1
 
-    def build_record(self, domain: str) -> facts_pb2.DroppedEvents:
+    def build_record(self, domain: str) -> records_pb2.DroppedEvents:
         """Builds a domain's record. It lists the clients' writes, newest first, and then examples of other events."""
         if domain in self._records:
-            return facts_pb2.DroppedEvents.FromString(self._records[domain])
+            return records_pb2.DroppedEvents.FromString(self._records[domain])
         missing, size_bytes = self.missing[domain], 0
-        record = facts_pb2.DroppedEvents(domain=domain, count=min(len(missing), MAX_TRACKED_EVENTS))
+        record = records_pb2.DroppedEvents(domain=domain, count=min(len(missing), MAX_TRACKED_EVENTS))
         for event in sorted(missing, key=_get_priority, reverse=True):
             has_examples = len(record.events) >= MAX_EXAMPLES and not is_client_write(event)
             if has_examples or size_bytes >= MAX_LISTED_BYTES:
@@ -145,7 +145,7 @@ class DroppedEvents:
             self.missing[record.domain] = dict.fromkeys(
                 EventIdentity(
                     event.controller,
-                    event.stamp,
+                    event.hlc,
                     event.subject,
                     aspect_by_name(event.aspect),
                     event.principal,
@@ -156,6 +156,6 @@ class DroppedEvents:
             )
 
 
-def _to_message(domain: str, count: int, identities: Iterable[EventIdentity]) -> facts_pb2.DroppedEvents:
-    events = [facts_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
-    return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)
+def _to_message(domain: str, count: int, identities: Iterable[EventIdentity]) -> records_pb2.DroppedEvents:
+    events = [records_pb2.DroppedEvent(**identity._asdict()) for identity in identities]
+    return records_pb2.DroppedEvents(domain=domain, count=count, events=events)

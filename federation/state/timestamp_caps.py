@@ -1,7 +1,7 @@
 """Caps event timestamps that are in the future, so that a fast clock cannot win every conflict.
 
 When an upstream controller receives events that are further ahead than normal clock skew can explain, it writes a cap
-(an `Admission` record) to the events' domain in the same commit. If the writer is not known yet, the controller
+(a `TimestampCap` record) to the events' domain in the same commit. If the writer is not known yet, the controller
 remembers the time of receipt and writes the cap later.
 
 A controller whose clock has stepped back caps its own events, once a peer's clock confirms that the old time was wrong
@@ -15,36 +15,36 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from federation.events.aspects import ADMISSION
+from federation.events.aspects import TIMESTAMP_CAP
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms, ms_to_hlc
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 
-#: Maximum number of pending caps per stream. Further runs are merged into the last pending cap.
+#: Maximum number of pending caps per stream. Further batches are merged into the last pending cap.
 MAX_UNCAPPED_PER_STREAM = 1000
 
 
-def cap_key(domain: str, record: facts_pb2.Admission) -> Key[facts_pb2.Admission]:
+def cap_key(domain: str, record: records_pb2.TimestampCap) -> Key[records_pb2.TimestampCap]:
     """Returns the key under which a timestamp cap is stored."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
-    return Key(domain, f"admissions/{origin}", ADMISSION)
+    return Key(domain, f"timestamp-caps/{origin}", TIMESTAMP_CAP)
 
 
 def build_cap(
-    stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_stamp: int
-) -> facts_pb2.Admission:
+    stream: StreamId, future_sequences: Sequence[int], chain_hash: bytes, received_hlc: int
+) -> records_pb2.TimestampCap:
     """Builds a timestamp cap. `future_sequences` are the sorted sequence numbers of the events to cap."""
-    return facts_pb2.Admission(
+    return records_pb2.TimestampCap(
         controller=stream.origin.controller,
         incarnation=stream.origin.incarnation,
         lane=int(stream.lane),
         first_sequence=future_sequences[0],
         last_sequence=future_sequences[-1],
         chain_hash=chain_hash,
-        received_stamp=received_stamp,
+        received_hlc=received_hlc,
     )
 
 
@@ -64,7 +64,7 @@ def can_cap_stream(table: AuthorityTable, own_domain: str, writer_domain: str | 
 
 def caps_for_future_events(
     local_streams: Mapping[StreamId, StreamState], time_ms: int
-) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
+) -> Iterator[tuple[StreamId, records_pb2.TimestampCap]]:
     """Yields a timestamp cap for each stream whose latest events are more than `MAX_AHEAD_MS` ahead of `time_ms`."""
     for stream, stream_state in local_streams.items():
         first_sequence = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
@@ -73,9 +73,9 @@ def caps_for_future_events(
             yield (stream, build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)))
 
 
-def original_time_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
+def original_time_ms(stream_state: StreamState, record: records_pb2.TimestampCap) -> int:
     """Returns the uncorrected time of the events that a pending timestamp cap covers, in Unix milliseconds."""
-    return hlc_to_ms(record.copied_stamp) or stream_state.index.commit_time_ms(record.last_sequence) or 0
+    return hlc_to_ms(record.copied_hlc) or stream_state.index.commit_time_ms(record.last_sequence) or 0
 
 
 class TimestampCaps:
@@ -85,12 +85,12 @@ class TimestampCaps:
         #: Recorded caps: (first event, last event, timestamp).
         self.ranges: dict[StreamId, list[tuple[int, int, int]]] = {}
         #: Pending caps. It may not be known yet whether this controller is responsible for writing them.
-        self.uncapped: dict[StreamId, list[facts_pb2.Admission]] = {}
+        self.uncapped: dict[StreamId, list[records_pb2.TimestampCap]] = {}
 
-    def put(self, domain: str, record: facts_pb2.Admission) -> StreamId:
+    def put(self, domain: str, record: records_pb2.TimestampCap) -> StreamId:
         """Adds a recorded cap and returns the stream to which it applies."""
         stream = StreamId(domain, Origin(record.controller, record.incarnation), Lane(record.lane))
-        entry = (record.first_sequence, record.last_sequence, record.received_stamp)
+        entry = (record.first_sequence, record.last_sequence, record.received_hlc)
         ranges = self.ranges.setdefault(stream, [])
         if entry not in ranges:
             ranges.append(entry)
@@ -104,13 +104,13 @@ class TimestampCaps:
 
         Args:
             stream: The stream that the events belong to.
-            chain_hash: The chain hash at the end of the run.
-            writes: The run's decoded events.
+            chain_hash: The chain hash at the end of the batch.
+            writes: The batch's decoded events.
             time_ms: The wall-clock time of the receiving commit, in milliseconds since the epoch.
             hlc_timestamp: The HLC timestamp of the receiving commit. An event must be ahead of both times to be capped.
         """
         max_timestamp = max(hlc_timestamp, ms_to_hlc(time_ms + MAX_AHEAD_MS))
-        future_sequences = [write.sequence for write in writes if write is not None and write.stamp > max_timestamp]
+        future_sequences = [write.sequence for write in writes if write is not None and write.hlc > max_timestamp]
         if not future_sequences:
             return
         self._add_pending(
@@ -126,17 +126,15 @@ class TimestampCaps:
 
         Args:
             stream: The local stream that contains the copies.
-            chain_hash: The chain hash at the end of the run.
-            writes: The run's decoded events.
+            chain_hash: The chain hash at the end of the batch.
+            writes: The batch's decoded events.
             commit: The enclosing commit, whose time is used as the cap.
         """
         max_timestamp = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
-        timestamps = {
-            write.sequence: write.stamp for write in writes if write is not None and write.stamp > max_timestamp
-        }
+        timestamps = {write.sequence: write.hlc for write in writes if write is not None and write.hlc > max_timestamp}
         if timestamps:
             record = build_cap(stream, list(timestamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms)))
-            record.copied_stamp = max(timestamps.values())
+            record.copied_hlc = max(timestamps.values())
             self._add_pending(stream, record)
 
     def handle_clock_regression(self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit) -> None:
@@ -158,16 +156,16 @@ class TimestampCaps:
             if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
                 pending_records.append(record)
 
-    def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
+    def effective_hlc(self, domain: str, lane: Lane, write: Write) -> int:
         """Returns the write's timestamp, limited by all caps that cover it."""
         if not self.ranges:
-            return write.stamp
+            return write.hlc
         ranges = self.ranges.get(StreamId(domain, write.origin, lane))
         if not ranges:
-            return write.stamp
+            return write.hlc
         return min(
             [
-                write.stamp,
+                write.hlc,
                 *(
                     cap
                     for first_sequence, last_sequence, cap in ranges
@@ -176,14 +174,14 @@ class TimestampCaps:
             ]
         )
 
-    def _add_pending(self, stream: StreamId, record: facts_pb2.Admission) -> None:
+    def _add_pending(self, stream: StreamId, record: records_pb2.TimestampCap) -> None:
         pending_records = self.uncapped.setdefault(stream, [])
         if len(pending_records) < MAX_UNCAPPED_PER_STREAM:
             pending_records.append(record)
         else:
             pending_records[-1].last_sequence = record.last_sequence
-            pending_records[-1].received_stamp = record.received_stamp
-            pending_records[-1].copied_stamp = max(pending_records[-1].copied_stamp, record.copied_stamp)
+            pending_records[-1].received_hlc = record.received_hlc
+            pending_records[-1].copied_hlc = max(pending_records[-1].copied_hlc, record.copied_hlc)
 
     def _remove_covered(self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int) -> None:
         """Removes the pending timestamp caps that are redundant now that the given cap has been recorded."""
@@ -196,7 +194,7 @@ class TimestampCaps:
             if not (
                 first_sequence <= record.first_sequence
                 and record.last_sequence <= last_sequence
-                and cap <= record.received_stamp
+                and cap <= record.received_hlc
             )
         ]
         if remaining_records:

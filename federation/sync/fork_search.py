@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import chain_start, hash_run_prefix, is_collapsed, is_same_history, matches_seal
+from federation.events.chain import chain_start, hash_batch_prefix, is_collapsed, is_same_history, matches_signature
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
@@ -42,7 +42,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
-from federation.writes.receipt import can_vouch_for, is_above_writer, trim_run, validate_run
+from federation.writes.receive import can_vouch_for, is_above_writer, trim_batch, validate_batch
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
 
@@ -51,11 +51,11 @@ T = TypeVar("T")
 #: A generator that yields log offsets and is sent the commits at those offsets.
 LogQuery = Generator[int, event_pb2.Commit, T]
 
-#: A generator that can also yield queries for the peer, and runs to store with `repair.adopt`. For a run, it is sent
-#: the offset of the commit that stored it.
+#: A generator that can also yield queries for the peer, and batches to store with `repair.adopt`. For a batch, it is
+#: sent the offset of the commit that stored it.
 PeerQuery = Generator[
-    int | sync_pb2.FindFork | sync_pb2.ShowRun | event_pb2.Run,
-    event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.RunShown | int,
+    int | sync_pb2.FindFork | sync_pb2.ShowBatch | event_pb2.EventBatch,
+    event_pb2.Commit | sync_pb2.ForkFound | sync_pb2.BatchShown | int,
     T,
 ]
 
@@ -86,8 +86,8 @@ class ForkResult:
     #: Set if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
     lost_incarnation: str = ""
-    #: The streams to truncate locally in favour of the peer's fork, with the seal of the last event to keep.
-    local_truncations: dict[StreamId, event_pb2.Seal] = field(default_factory=dict)
+    #: The streams to truncate locally in favour of the peer's fork, with the signature of the last event to keep.
+    local_truncations: dict[StreamId, event_pb2.BatchSignature] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
     adopted_offset: int | None = None
     #: The streams that the peer must truncate, with the last sequence number to keep.
@@ -98,10 +98,10 @@ class ForkResult:
 
 @dataclass(slots=True)
 class _SearchRange:
-    """The range of run indexes that contains a fork.
+    """The range of batch indexes that contains a fork.
 
-    `common` is the last run known to match the peer, or -1. `divergent` is the first run known not to match, or the
-    number of runs.
+    `common` is the last batch known to match the peer, or -1. `divergent` is the first batch known not to match, or the
+    number of batches.
     """
 
     stream: StreamId
@@ -109,7 +109,7 @@ class _SearchRange:
     divergent: int
 
     def points(self) -> list[int]:
-        """Returns evenly spaced run indexes to probe, ending with the last run in the range."""
+        """Returns evenly spaced batch indexes to probe, ending with the last batch in the range."""
         unknown_count = self.divergent - self.common - 1
         count = min(unknown_count, POINTS_PER_QUERY)
         return [self.common + unknown_count * n // count for n in range(1, count + 1)]
@@ -118,7 +118,7 @@ class _SearchRange:
 def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
 
-    Returns None if the event is not in the log. Inside a collapsed run, only the writer epoch of the result is known.
+    Returns None if the event is not in the log. Inside a collapsed batch, only the writer epoch of the result is known.
     """
     if sequence == 0:
         return chain_start(stream)
@@ -127,12 +127,12 @@ def get_chain_hash(state: FederationState, stream: StreamId, sequence: int) -> L
         return None
     if sequence == stream_state.received:
         return stream_state.chain_hash
-    run = yield from read_run(stream_state.index, stream, sequence)
-    if run.seal.sequence == sequence:
-        return run.seal.chain_hash
-    events = run.events[: sequence - run.first_sequence + 1]
-    previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
-    return previous_hash and hash_run_prefix(previous_hash, events, run.seal)
+    batch = yield from read_batch(stream_state.index, stream, sequence)
+    if batch.signature.sequence == sequence:
+        return batch.signature.chain_hash
+    events = batch.events[: sequence - batch.first_sequence + 1]
+    previous_hash = yield from get_chain_hash(state, stream, batch.first_sequence - 1)
+    return previous_hash and hash_batch_prefix(previous_hash, events, batch.signature)
 
 
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
@@ -144,7 +144,7 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
 def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQuery[sync_pb2.ForkFound]:
     """Answers a peer's fork query with the last matching probe point of each stream.
 
-    A stream without probe points is a request for proof, and is answered with the stream's latest seal.
+    A stream without probe points is a request for proof, and is answered with the stream's latest signature.
 
     Raises:
         InvalidWrite: If a stream ID is malformed.
@@ -162,17 +162,17 @@ def answer_find_fork(state: FederationState, query: sync_pb2.FindFork) -> LogQue
             common_sequence = yield from find_last_common(state, points)
             response.streams.add(stream=entry.stream, sequence=common_sequence)
         else:
-            response.seals.append((yield from read_seal(state, stream, state.received(stream))))
+            response.signatures.append((yield from read_signature(state, stream, state.received(stream))))
     return response
 
 
-def answer_show_run(state: FederationState, query: sync_pb2.ShowRun) -> LogQuery[sync_pb2.RunShown]:
-    """Returns the event run that follows the requested position. Raises the errors of `answer_find_fork`."""
+def answer_show_batch(state: FederationState, query: sync_pb2.ShowBatch) -> LogQuery[sync_pb2.BatchShown]:
+    """Returns the event batch that follows the requested position. Raises the errors of `answer_find_fork`."""
     stream, after_sequence = _parse_queried_stream(query.after.stream), query.after.sequence
     if after_sequence >= state.received(stream):
-        return sync_pb2.RunShown()
-    run = yield from read_run(state.streams[stream].index, stream, after_sequence + 1)
-    return sync_pb2.RunShown(run=trim_run(run, after_sequence))
+        return sync_pb2.BatchShown()
+    batch = yield from read_batch(state.streams[stream].index, stream, after_sequence + 1)
+    return sync_pb2.BatchShown(batch=trim_batch(batch, after_sequence))
 
 
 def _parse_queried_stream(message: stream_pb2.StreamId) -> StreamId:
@@ -194,27 +194,30 @@ def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> 
     return points[low - 1].sequence if low else 0
 
 
-def read_seal(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Seal]:
-    """Returns the last stored seal at or before event `sequence`, or an empty seal if there is none.
+def read_signature(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.BatchSignature]:
+    """Returns the last stored signature at or before event `sequence`, or an empty signature if there is none.
 
-    The index may list more runs than the log has, because pruning joins runs.
+    The index may list more batches than the log has, because pruning joins batches.
     """
     while sequence:
-        run = yield from read_run(state.streams[stream].index, stream, sequence)
-        if run.seal.sequence == sequence:
-            return run.seal
-        sequence = run.first_sequence - 1
-    return event_pb2.Seal()
+        batch = yield from read_batch(state.streams[stream].index, stream, sequence)
+        if batch.signature.sequence == sequence:
+            return batch.signature
+        sequence = batch.first_sequence - 1
+    return event_pb2.BatchSignature()
 
 
-def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
-    """Reads the run that contains an event. Pruning may have moved it to a later commit than the indexed one."""
+def read_batch(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.EventBatch]:
+    """Reads the batch that contains an event. Pruning may have moved it to a later commit than the indexed one."""
     offset = index.require_offset(sequence)
     while True:
         commit = yield offset
-        for run in commit.runs:
-            if run.first_sequence <= sequence <= run.seal.sequence and stream_from_message(run.stream) == stream:
-                return run
+        for batch in commit.batches:
+            if (
+                batch.first_sequence <= sequence <= batch.signature.sequence
+                and stream_from_message(batch.stream) == stream
+            ):
+                return batch
         offset += 1
 
 
@@ -332,12 +335,12 @@ def compare(
         if (yield from has_position(state, position)):
             continue  # Another peer delivered the same events during the search.
         stream, sequence, chain_hash, _ = position
-        last_sequence = forks.setdefault(stream, event_pb2.Seal()).sequence
+        last_sequence = forks.setdefault(stream, event_pb2.BatchSignature()).sequence
         is_fork = last_sequence < received[stream]
         if peer_is_parent:
             if is_fork:
                 index = state.streams[stream].index
-                end = min(sequence, index.last_sequence(index.find_run(last_sequence + 1)))
+                end = min(sequence, index.last_sequence(index.find_batch(last_sequence + 1)))
                 to_adopt.append((stream, last_sequence, end))
             continue
         if position in old_keys and (is_fork or _is_key_superseded(state, position, old_keys[position])):
@@ -378,7 +381,7 @@ def _find_forged_forks(state: FederationState, unverified: Iterable[PeerPosition
         if stream.origin.controller in ancestors and state.received(stream)
     }
     forks = yield from _find_forks(state, list(applied))
-    return {stream: seal.sequence for stream, seal in forks.items() if seal.sequence < applied[stream]}
+    return {stream: signature.sequence for stream, signature in forks.items() if signature.sequence < applied[stream]}
 
 
 def _compare_revoked(
@@ -391,12 +394,12 @@ def _compare_revoked(
     if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
     if not (yield from has_position(state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash))):
-        common_seal = (yield from _find_forks(state, [stream]))[stream]
+        common_signature = (yield from _find_forks(state, [stream]))[stream]
     elif position.is_suspect and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
-        common_seal = event_pb2.Seal()
+        common_signature = event_pb2.BatchSignature()
     else:
         return
-    common_sequence = common_seal.sequence
+    common_sequence = common_signature.sequence
     # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
     if common_sequence == received or not (
         yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end)
@@ -404,18 +407,18 @@ def _compare_revoked(
         return
     if not (yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end, adopt_into=result)):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
-    result.local_truncations[stream] = common_seal
+    result.local_truncations[stream] = common_signature
 
 
 def _has_hidden_fork(state: FederationState, stream: StreamId, end: int) -> PeerQuery[bool]:
-    """Returns whether the peer has a different chain hash before any collapsed run among the first `end` events."""
-    query, previous = sync_pb2.FindFork(), event_pb2.Seal()
+    """Returns whether the peer has a different chain hash before any collapsed batch among the first `end` events."""
+    query, previous = sync_pb2.FindFork(), event_pb2.BatchSignature()
     while previous.sequence < end:
-        run = yield from read_run(state.streams[stream].index, stream, previous.sequence + 1)
-        if previous.sequence and is_collapsed(run):
-            points = query.streams.add(stream=run.stream).points
+        batch = yield from read_batch(state.streams[stream].index, stream, previous.sequence + 1)
+        if previous.sequence and is_collapsed(batch):
+            points = query.streams.add(stream=batch.stream).points
             points.add(sequence=previous.sequence, chain_hash=previous.chain_hash)
-        previous = run.seal
+        previous = batch.signature
         if len(query.streams) == STREAMS_PER_QUERY or (query.streams and previous.sequence >= end):
             if not all(common.sequence for common in (yield from _probe(query))):
                 return True
@@ -445,37 +448,39 @@ def _fetch_revoked(
     """
     chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
-        run = yield from _fetch_run_after(stream, after)
-        is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
+        batch = yield from _fetch_batch_after(stream, after)
+        is_key_known = state.keys.has_key(stream.origin.controller, batch.signature.key_id)
         if (
-            (is_collapsed(run) and not can_vouch_for(peer, stream, state))
-            or not _is_continuation(run, stream, after, chain_hash)
-            or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
+            (is_collapsed(batch) and not can_vouch_for(peer, stream, state))
+            or not _is_continuation(batch, stream, after, chain_hash)
+            or (is_key_known and not state.keys.is_signature_valid(stream, batch.signature))
         ):
             return False
-        validate_run(stream, run)
+        validate_batch(stream, batch)
         if adopt_into is not None:
-            offset = yield run
+            offset = yield batch
             if not isinstance(offset, int):
                 return False
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
-        if run.seal.sequence > revoked_end.last:
-            chain_hash = hash_run_prefix(chain_hash, run.events[: revoked_end.last - after], run.seal)
+        if batch.signature.sequence > revoked_end.last:
+            chain_hash = hash_batch_prefix(chain_hash, batch.events[: revoked_end.last - after], batch.signature)
             return is_same_history(chain_hash, revoked_end.chain_hash)
-        after, chain_hash = run.seal.sequence, run.seal.chain_hash
+        after, chain_hash = batch.signature.sequence, batch.signature.chain_hash
     return chain_hash == revoked_end.chain_hash
 
 
-def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run]:
+def _fetch_batch_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.EventBatch]:
     after = sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)
-    response = yield sync_pb2.ShowRun(after=after)
-    return response.run if isinstance(response, sync_pb2.RunShown) else event_pb2.Run()
+    response = yield sync_pb2.ShowBatch(after=after)
+    return response.batch if isinstance(response, sync_pb2.BatchShown) else event_pb2.EventBatch()
 
 
-def _is_continuation(run: event_pb2.Run, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
+def _is_continuation(batch: event_pb2.EventBatch, stream: StreamId, sequence: int, chain_hash: bytes) -> bool:
     return (
-        run.stream == stream_to_message(stream) and run.first_sequence == sequence + 1 and matches_seal(chain_hash, run)
+        batch.stream == stream_to_message(stream)
+        and batch.first_sequence == sequence + 1
+        and matches_signature(chain_hash, batch)
     )
 
 
@@ -500,24 +505,24 @@ def _adopt_peer_events(
 ) -> PeerQuery[int | None]:
     """Fetches and stores the peer's events for each (stream, last common sequence, end sequence) in `ranges`.
 
-    Fetching from a parent stops at the first run with an unknown key. Returns the offset of the first commit that
-    stored a run, or None if nothing was stored.
+    Fetching from a parent stops at the first batch with an unknown key. Returns the offset of the first commit that
+    stored a batch, or None if nothing was stored.
     """
     first_offset = None
     for stream, last_sequence, end_sequence in ranges:
         chain_hash = yield from get_chain_hash(state, stream, last_sequence)
         while last_sequence < end_sequence:
-            run = yield from _fetch_run_after(stream, last_sequence)
-            if peer_is_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
+            batch = yield from _fetch_batch_after(stream, last_sequence)
+            if peer_is_parent and not state.keys.has_key(stream.origin.controller, batch.signature.key_id):
                 break
             if not (
-                _is_continuation(run, stream, last_sequence, chain_hash or b"")
-                and state.keys.is_seal_valid(stream, run.seal)
+                _is_continuation(batch, stream, last_sequence, chain_hash or b"")
+                and state.keys.is_signature_valid(stream, batch.signature)
             ):
                 raise PeerError(f"the peer did not return valid events after event {last_sequence} of {stream}")
-            offset = yield run
+            offset = yield batch
             first_offset = first_offset if first_offset is not None else offset
-            last_sequence, chain_hash = run.seal.sequence, run.seal.chain_hash
+            last_sequence, chain_hash = batch.signature.sequence, batch.signature.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
@@ -534,14 +539,14 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
         for position in batch:
             query.streams.add(stream=stream_to_message(position.stream))
         response = yield query
-        if not isinstance(response, sync_pb2.ForkFound) or len(response.seals) != len(batch):
+        if not isinstance(response, sync_pb2.ForkFound) or len(response.signatures) != len(batch):
             raise PeerError("the peer did not return a signature for every stream in the fork query")
-        for position, seal in zip(batch, response.seals, strict=True):
+        for position, signature in zip(batch, response.signatures, strict=True):
             writer = position.stream.origin.controller
-            matches = (seal.sequence, seal.chain_hash) == (position.sequence, position.chain_hash)
-            is_key_known = state.keys.has_key(writer, seal.key_id)
-            if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
-                key_ids[position] = seal.key_id
+            matches = (signature.sequence, signature.chain_hash) == (position.sequence, position.chain_hash)
+            is_key_known = state.keys.has_key(writer, signature.key_id)
+            if matches and is_key_known and state.keys.is_signature_valid(position.stream, signature):
+                key_ids[position] = signature.key_id
             elif not is_key_known and state.can_await_grant(position.stream.origin):
                 continue  # An ancestor granted that key, and normal sync returns the grant.
             elif writer == state.controller and state.authority.get_record(position.stream.domain):
@@ -549,7 +554,7 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
                 if matches and not is_key_known:
                     raise PeerError(
                         f"the child has events from {writer} that are signed with unknown key "
-                        f"{seal.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
+                        f"{signature.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
                         "key change, restore a backup from after the key change into an empty "
                         "data_dir"
                     )
@@ -559,8 +564,8 @@ def _verify_positions(state: FederationState, positions: Sequence[PeerPosition])
 
 def plan_parent_truncations(
     state: FederationState, request: sync_pb2.Truncate
-) -> LogQuery[dict[StreamId, event_pb2.Seal]]:
-    """Validates a parent's truncation request, and returns the seal of the last event to keep in each stream.
+) -> LogQuery[dict[StreamId, event_pb2.BatchSignature]]:
+    """Validates a parent's truncation request, and returns the signature of the last event to keep in each stream.
 
     Raises:
         PeerError: If a stream was written in this controller's subtree, where the parent does not resolve forks.
@@ -577,30 +582,32 @@ def plan_parent_truncations(
             raise PeerError(f"the parent is not allowed to truncate {stream}, which was written in this subtree")
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
-            streams[stream] = yield from read_seal(state, stream, position.sequence)
+            streams[stream] = yield from read_signature(state, stream, position.sequence)
     return streams
 
 
-def _find_forks(state: FederationState, streams: Sequence[StreamId]) -> PeerQuery[dict[StreamId, event_pb2.Seal]]:
-    """Returns the seal of each stream's last run that is shared with the peer."""
-    forks: dict[StreamId, event_pb2.Seal] = {}
+def _find_forks(
+    state: FederationState, streams: Sequence[StreamId]
+) -> PeerQuery[dict[StreamId, event_pb2.BatchSignature]]:
+    """Returns the signature of each stream's last batch that is shared with the peer."""
+    forks: dict[StreamId, event_pb2.BatchSignature] = {}
     unresolved_ranges = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while unresolved_ranges:
-        batch = unresolved_ranges[:STREAMS_PER_QUERY]
+        queried_ranges = unresolved_ranges[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
-        for search_range in batch:
+        for search_range in queried_ranges:
             index = state.streams[search_range.stream].index
             points = query.streams.add(stream=stream_to_message(search_range.stream))
-            for run in search_range.points():
-                sequence = index.last_sequence(run)
+            for batch in search_range.points():
+                sequence = index.last_sequence(batch)
                 chain_hash = yield from get_chain_hash(state, search_range.stream, sequence)
                 points.points.add(sequence=sequence, chain_hash=chain_hash)
-        for search_range, position in zip(batch, (yield from _probe(query)), strict=True):
+        for search_range, position in zip(queried_ranges, (yield from _probe(query)), strict=True):
             _narrow(state, search_range, position.sequence)
             if search_range.divergent - search_range.common == 1:
                 index = state.streams[search_range.stream].index
                 common_sequence = index.last_sequence(search_range.common) if search_range.common >= 0 else 0
-                forks[search_range.stream] = yield from read_seal(state, search_range.stream, common_sequence)
+                forks[search_range.stream] = yield from read_signature(state, search_range.stream, common_sequence)
         unresolved_ranges = [search_range for search_range in unresolved_ranges if search_range.stream not in forks]
     return forks
 
@@ -608,8 +615,8 @@ def _find_forks(state: FederationState, streams: Sequence[StreamId]) -> PeerQuer
 def _narrow(state: FederationState, search_range: _SearchRange, sequence: int) -> None:
     """Narrows the search range, given the last probed sequence number that matched on the peer."""
     index = state.streams[search_range.stream].index
-    for run in search_range.points():
-        if index.last_sequence(run) > sequence:
-            search_range.divergent = run
+    for batch in search_range.points():
+        if index.last_sequence(batch) > sequence:
+            search_range.divergent = batch
             return
-        search_range.common = run
+        search_range.common = batch

@@ -25,7 +25,7 @@ from federation.events.aspects import (
     POLICY_REVISION,
     RELEASE_CLAIM,
     REVOCATION,
-    ROLLOUT_MARKS,
+    ROLLOUT_DECISION_LOG,
     SECRETS_ADDED,
     SITE_CLEARANCE,
 )
@@ -41,8 +41,8 @@ from federation.writes.placement import copy_write, find_late_writes, is_outrank
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
-from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1 import domain_pb2, graph_pb2, move_pb2
 
 M = TypeVar("M", bound=Message)
@@ -67,7 +67,7 @@ COPIED_ASPECTS: Final = frozenset(
         ENROLLMENT,
         POLICY_HISTORY,
         POLICY_REVISION,
-        ROLLOUT_MARKS,
+        ROLLOUT_DECISION_LOG,
         SECRETS_ADDED,
         SITE_CLEARANCE,
     }
@@ -140,7 +140,7 @@ def move_nodes(
     """
     reason = f"domain {move.source} moved under {move.parent}"
     source_reply = proposal.winner(reply_key(move.source, move))
-    known_until_ms = hlc_to_ms(source_reply.stamp) if source_reply else 0
+    known_until_ms = hlc_to_ms(source_reply.hlc) if source_reply else 0
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]

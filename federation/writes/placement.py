@@ -48,7 +48,7 @@ from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from federation.writes.node_chains import LAST_EPOCH, find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, records_pb2
 from souverix.v1 import connectivity_pb2
 
 #: Aspects that are copied when a node moves. The placement is rewritten instead, and the local lane stays behind.
@@ -102,7 +102,7 @@ def move_node(
     reason: str = "",
     assignment: assignment_pb2.NodeAssignment | None = None,
     known_until_ms: int = 0,
-) -> facts_pb2.Placement:
+) -> records_pb2.Placement:
     """Moves a node between domains and returns its new placement. Must run on a common ancestor of both.
 
     If `assignment` is given, it is written to the new domain instead of a copy of the old assignment.
@@ -143,7 +143,7 @@ def move_node(
             for sibling in siblings:
                 demoted = is_outranked(proposal.state, old_key, sibling, siblings)
                 copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted, known_until_ms=known_until_ms)
-    placement = facts_pb2.Placement(
+    placement = records_pb2.Placement(
         domain=new_domain,
         epoch=get_next_epoch(old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)),
         moved_from_domain=old_domain,
@@ -193,7 +193,7 @@ def _require_no_id_collision(proposal: Proposal, subject: str, old_domain: str, 
 
 def former_placements(
     state: FederationState, controller: str, subject: str
-) -> Iterator[tuple[str, Write[facts_pb2.Placement]]]:
+) -> Iterator[tuple[str, Write[records_pb2.Placement]]]:
     """Yields (domain, placement) for each domain that `controller` has moved the node out of."""
     for domain in state.domains_of_subject.get(subject, ()):
         placement = state.winner(Key(domain, subject, PLACEMENT))
@@ -302,7 +302,7 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
     return len(uncopied_writes)
 
 
-def find_partial_moves(state: FederationState, controller: str, subject: str) -> list[Write[facts_pb2.Placement]]:
+def find_partial_moves(state: FederationState, controller: str, subject: str) -> list[Write[records_pb2.Placement]]:
     """Returns the placements of moves by `controller` that are recorded in the new domain but not in the old one.
 
     This can happen after a restore, because a log recovers only the events that had reached its peers.
@@ -328,7 +328,7 @@ def find_partial_moves(state: FederationState, controller: str, subject: str) ->
 
 
 def _precedes(
-    state: FederationState, domain: str, write: Write[facts_pb2.Placement], move: facts_pb2.Placement
+    state: FederationState, domain: str, write: Write[records_pb2.Placement], move: records_pb2.Placement
 ) -> bool:
     """Returns whether a node's placement in `domain` is older than `move`.
 
@@ -337,9 +337,9 @@ def _precedes(
     placement = write.body()
     if not placement.epoch == move.epoch == LAST_EPOCH:
         return placement.epoch < move.epoch
-    stamp = state.effective_stamp(Key(domain, write.subject, PLACEMENT), write)
+    hlc = state.effective_hlc(Key(domain, write.subject, PLACEMENT), write)
     # Both halves of a move have the same time.
-    return placement.time != move.time and hlc_to_ms(stamp) < move.time.ToMilliseconds()
+    return placement.time != move.time and hlc_to_ms(hlc) < move.time.ToMilliseconds()
 
 
 def finish_partial_moves(proposal: Proposal, subject: str) -> None:
@@ -353,14 +353,14 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         for aspect in MOVED_ASPECTS:
             key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)
             for write in proposal.siblings(key):
-                if write.stamp > move.stamp and _may_copy_late(proposal.state, write, old_domain, placement.domain):
+                if write.hlc > move.hlc and _may_copy_late(proposal.state, write, old_domain, placement.domain):
                     context = translate_context(proposal, key, write, new_key)
                     copy_write(proposal, key, write, new_key, context, demoted=True)
         # Keep the original timestamp, so that a later move that has not been recovered yet still wins.
-        proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, stamp=move.stamp)
+        proposal.write(old_domain, subject, PLACEMENT, placement, principal=move.principal, hlc=move.hlc)
 
 
-def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.Placement] | None:
+def find_lost_arrival(state: FederationState, subject: str) -> Write[records_pb2.Placement] | None:
     """Returns the node's latest move if this controller made it, and only the old domain has recorded it.
 
     The node is then in neither domain. This happens if a restore loses the events for the new domain.
@@ -386,7 +386,7 @@ def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.P
     return None
 
 
-def can_repeat_arrival(state: FederationState, move: Write[facts_pb2.Placement]) -> bool:
+def can_repeat_arrival(state: FederationState, move: Write[records_pb2.Placement]) -> bool:
     """Returns whether the new domain of a move from `find_lost_arrival` exists, and may get the node's configuration.
 
     If a rejected late write has replaced a moved value, the node would arrive without either of them.
@@ -403,7 +403,7 @@ def can_repeat_arrival(state: FederationState, move: Write[facts_pb2.Placement])
     )
 
 
-def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.Placement) -> bool:
+def _may_copy_again(state: FederationState, write: Write, placement: records_pb2.Placement) -> bool:
     """Returns whether a value was part of a move, or is a late write that may be copied.
 
     Only the digest can tell: a restore has lost the order of arrival, and the writer chooses the timestamp.
@@ -416,11 +416,11 @@ def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.P
 def _compute_value_digest(write: Write) -> bytes:
     """Identifies a value, even after a fork repair has reappended it."""
     body = write.body().SerializeToString(deterministic=True)
-    return hashlib.sha256(f"{write.aspect}/{write.stamp}/".encode() + body).digest()[:16]
+    return hashlib.sha256(f"{write.aspect}/{write.hlc}/".encode() + body).digest()[:16]
 
 
 def repeat_arrival(
-    proposal: Proposal, move: Write[facts_pb2.Placement], assignment: assignment_pb2.NodeAssignment | None
+    proposal: Proposal, move: Write[records_pb2.Placement], assignment: assignment_pb2.NodeAssignment | None
 ) -> None:
     """Writes the new domain's half of a move from `find_lost_arrival` again. See `move_node` for `assignment`.
 
@@ -429,11 +429,11 @@ def repeat_arrival(
     """
     subject, placement = move.subject, move.body()
     old_domain, new_domain = placement.moved_from_domain, placement.domain
-    write = partial(proposal.write, principal=move.principal, stamp=move.stamp)
+    write = partial(proposal.write, principal=move.principal, hlc=move.hlc)
     for aspect in MOVED_ASPECTS:
         old_key, new_key = Key(old_domain, subject, aspect), Key(new_domain, subject, aspect)
         # Each lane is recovered separately, so the new domain may have this part of the move.
-        if any(value.stamp > move.stamp for value in proposal.siblings(new_key)):
+        if any(value.hlc > move.hlc for value in proposal.siblings(new_key)):
             continue
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             write(*new_key, assignment, unconfirmed=True)
@@ -451,13 +451,13 @@ def repeat_arrival(
         write(domain, subject, PLACEMENT, placement, unconfirmed=move.unconfirmed)
 
 
-def undo_move(proposal: Proposal, move: Write[facts_pb2.Placement]) -> None:
+def undo_move(proposal: Proposal, move: Write[records_pb2.Placement]) -> None:
     """Returns a node to its old domain, because a move from `find_lost_arrival` cannot be repeated.
 
     The node gets its old epoch. If the lost events return after all, `finish_partial_moves` completes the move.
     """
     moved = move.body()
-    placement = facts_pb2.Placement(
+    placement = records_pb2.Placement(
         domain=moved.moved_from_domain,
         epoch=moved.epoch - 1,
         moved_from_domain=moved.domain,
@@ -522,7 +522,7 @@ def copy_write(
         last_write_wins=not demoted and write.last_write_wins,
         report=report if event.report_source else None,
         # Use the capped timestamp, because the old domain's caps do not apply to the copy.
-        stamp=proposal.state.timestamp_caps.effective_stamp(old_key.domain, old_key.aspect.lane, write),
+        hlc=proposal.state.timestamp_caps.effective_hlc(old_key.domain, old_key.aspect.lane, write),
         moved_from=event_pb2.MovedFrom(
             domain=old_key.domain, dot=dot_to_message(write.dot), context=[dot_to_message(dot) for dot in write.context]
         ),

@@ -21,24 +21,27 @@ from federation.writes.proposal import EVENT_OVERHEAD_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
 
 
-def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
-    """Stores an event run from the peer's fork, and returns the offset of the commit.
+def adopt(proposal: Proposal, batch: event_pb2.EventBatch, peer: str) -> int:
+    """Stores an event batch from the peer's fork, and returns the offset of the commit.
 
-    The run takes effect when the local stream is truncated.
+    The batch takes effect when the local stream is truncated.
     """
-    proposal.repair.adopted.add(run=run, peer=peer)
-    proposal.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
+    proposal.repair.adopted.add(batch=batch, peer=peer)
+    proposal.size += batch.ByteSize() + EVENT_OVERHEAD_BYTES
     return proposal.state.next_offset
 
 
 def truncate(
-    proposal: Proposal, streams: Mapping[StreamId, event_pb2.Seal], peer: str, adopted_offset: int | None = None
+    proposal: Proposal,
+    streams: Mapping[StreamId, event_pb2.BatchSignature],
+    peer: str,
+    adopted_offset: int | None = None,
 ) -> None:
     """Truncates local streams so that they can continue with the fork from `peer`.
 
-    `streams` maps each stream to the seal of the last event to keep, which is empty to keep nothing. `adopted_offset`
-    is the first commit that contains part of the peer's fork, or None if none is stored yet. Truncating one of this
-    controller's own streams starts a new incarnation.
+    `streams` maps each stream to the signature of the last event to keep, which is empty to keep nothing.
+    `adopted_offset` is the first commit that contains part of the peer's fork, or None if none is stored yet.
+    Truncating one of this controller's own streams starts a new incarnation.
 
     Raises:
         PeerError: If a concurrent session or import has also adopted the fork. Replaying both copies would fail.
@@ -48,12 +51,12 @@ def truncate(
         raise PeerError(f"another repair of the fork from {peer} is in progress; try again")
     repair = proposal.repair
     repair.peer = peer
-    for stream, last_seal in sorted(streams.items()):
+    for stream, last_signature in sorted(streams.items()):
         head = proposal.stream_head(stream)
         repair.truncations.add(
             stream=stream_to_message(stream),
-            last_sequence=last_seal.sequence,
-            last_seal=last_seal,
+            last_sequence=last_signature.sequence,
+            last_signature=last_signature,
             dropped_sequence=head.received,
             dropped_hash=head.chain_hash,
             adopted_offset=adopted_offset,
@@ -124,14 +127,14 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
     )
     truncations, event_count = state.validity.truncations, 0
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(state.controller)
-    for run, dropped_by in truncations.runs(commit):
-        stream = stream_from_message(run.stream)
+    for batch, dropped_by in truncations.batches(commit):
+        stream = stream_from_message(batch.stream)
         if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
         if stream.origin.incarnation <= revoked_incarnation:
             continue  # The new key would make void events valid again.
         common_sequence = truncations.last_in_common(stream, truncation_offset)
-        for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+        for sequence, encoded_event in enumerate(batch.events, batch.first_sequence):
             event_count += 1
             if event_count <= already_reappended:
                 continue

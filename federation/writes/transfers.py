@@ -14,7 +14,7 @@ from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
 from federation.events.identifiers import Key, StreamId
 from federation.rules.authority import next_authority_record
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2
 
 
@@ -23,7 +23,7 @@ def authority_key(domain: str) -> Key[authority_pb2.AuthorityRecord]:
     return Key(domain, f"domains/{domain}", AUTHORITY)
 
 
-def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
+def release_key(domain: str) -> Key[records_pb2.AuthorityRelease]:
     """Returns the key under which the outgoing master-of-record releases a domain."""
     return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 
@@ -120,8 +120,8 @@ def find_missing_transfer(state: FederationState, stream: StreamId) -> authority
     table, progress = state.authority, state.streams[stream]
     if progress.waiting_reason != "TERM_UNKNOWN":
         return None
-    run = progress.waiting[0]
-    write = run.writes[progress.applied + 1 - run.first_sequence]
+    batch = progress.waiting[0]
+    write = batch.writes[progress.applied + 1 - batch.first_sequence]
     path = table.get_path(stream.domain) or ()
     for domain, counter in zip(path, write.term if write else (), strict=False):
         if counter > table.highest_terms[domain]:
@@ -150,10 +150,10 @@ def find_command_to_unblock_grants(state: FederationState, domain: str) -> str:
     return ""
 
 
-def find_pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
+def find_pending_releases(state: FederationState, controller: str) -> list[records_pb2.AuthorityRelease]:
     """Returns the records that `controller` must write to release the domains that are being transferred from it."""
     return [
-        facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
+        records_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
         for record in state.authority.records.values()
         if record.next_master
         and record.master_of_record == controller

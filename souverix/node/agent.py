@@ -51,7 +51,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.event_socket import serve_events
 from souverix.node.work.local_events import INFO, WARNING
-from souverix.node.work.pins import OfferedSuccessions
+from souverix.node.work.pins import OfferedRotations
 from souverix.node.work.prefetch import Prefetcher
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
@@ -65,8 +65,8 @@ from souverix.v1 import node_pb2, replica_pb2
 
 T = TypeVar("T")
 
-RUN_ID_BYTES = 8
-"""Number of random bytes in a run ID, which distinguishes each start of a node's agent."""
+INSTANCE_ID_BYTES = 8
+"""Number of random bytes in a instance ID, which distinguishes each start of a node's agent."""
 
 
 class Agent:
@@ -127,7 +127,7 @@ class Agent:
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
-        self.run_id = secrets.token_hex(RUN_ID_BYTES)
+        self.agent_instance_id = secrets.token_hex(INSTANCE_ID_BYTES)
         # Per-stream state, reset for each connection.
         self._authenticator: Authenticator | None = None
         self._welcome = nodelink_pb2.Welcome()
@@ -152,7 +152,7 @@ class Agent:
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
         self._components = Components(state_dir, settings.components, settings.applications.updaters)
-        self._successions = OfferedSuccessions(state_dir)
+        self._rotations = OfferedRotations(state_dir)
         logs = CollectedLogs(settings.logs, state_dir)
         self._reporter = Reporter(
             host,
@@ -175,7 +175,7 @@ class Agent:
             configuration,
             self._components,
             clock,
-            self.run_id,
+            self.agent_instance_id,
             settings,
             credentials,
             ready=self._on_attested,
@@ -362,8 +362,8 @@ class Agent:
                 self._applier.receive(frame.desired_state)
             case "upcoming":
                 self._prefetcher.receive(frame.upcoming)
-            case "pin_successions":
-                self._try_write(lambda: self._successions.store(frame.pin_successions))
+            case "pin_rotations":
+                self._try_write(lambda: self._rotations.store(frame.pin_rotations))
             case "cancel":
                 self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
             case "result_ack":
@@ -381,7 +381,7 @@ class Agent:
             case effects.SendProof():
                 credentials = self._credentials() if self._credentials else None
                 node, key = self._settings.node, self._encryption_key
-                proof = await build_proof(send, node, self.run_id, self._identity, key, credentials)
+                proof = await build_proof(send, node, self.agent_instance_id, self._identity, key, credentials)
                 return _build_request(proof=proof)
             case effects.SendReplayChunk():
                 return _build_request(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
@@ -450,7 +450,7 @@ class Agent:
             oldest_report=self._backlog.oldest,
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
-            run=self.run_id,
+            agent_instance_id=self.agent_instance_id,
             held_commands=self._ledger.list_outstanding_ids(),
             has_desired_state=self._applier.has_desired_state,
             desired_state_digest=self._applier.desired_state_digest,
@@ -458,7 +458,7 @@ class Agent:
             resumption=self._link.resumption,
             supports_tunnels=self._tunnels is not None,
             supports_upcoming=self._components.is_enabled and not self._settings.connect_interval_s,
-            pin_successions_digest=self._successions.digest() if self._components.is_enabled else None,
+            pin_rotations_digest=self._rotations.digest() if self._components.is_enabled else None,
             supports_replicas=self._learn_addresses is not None,
             handshake_timeout=duration(HANDSHAKE_TIMEOUT_S),
         )

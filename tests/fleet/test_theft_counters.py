@@ -15,13 +15,13 @@ from controller.fleet.assignment.record import (
     read_assignment,
     write_assignment,
 )
-from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT, STREAM_SEALED
+from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT, STREAM_REVOKED
 from federation.events.causality import join
 from federation.events.identifiers import Dot, Key, Origin
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
-from souverix.internal.v1.facts_pb2 import Placement
+from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -226,7 +226,7 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
 def test_a_full_stream_does_not_hold_back_other_streams(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_air_gapped: bool
 ) -> None:
-    monkeypatch.setattr("federation.writes.receipt.MAX_UNAPPLIED_BYTES", 1)
+    monkeypatch.setattr("federation.writes.receive.MAX_UNAPPLIED_BYTES", 1)
     root, zone = fleet.root, fleet.add_controller("zone")
     create_binding(zone)
     zone.ctl("create node edge")
@@ -300,7 +300,7 @@ def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Flee
 
     def revoke(proposal: Proposal) -> None:
         record = decide_revocation(proposal.state, region.id, "region", "by the thief", is_recovering=False)
-        proposal.write("region", f"controllers/{region.id}", STREAM_SEALED, record, principal="")
+        proposal.write("region", f"controllers/{region.id}", STREAM_REVOKED, record, principal="")
 
     # The thief keeps the region connected, so that it forwards its own revocation.
     with mock.patch("federation.state.lockout._has_only_revoked_keys", return_value=False):

@@ -15,12 +15,12 @@ from controller.fleet.trust import read_domain_trust, trust_key
 from controller.pki.key_store import KeyStore
 from controller.replica import root_replacement
 from controller.sync.bundle import exporter
-from federation.events.aspects import RETIREMENT, STREAM_SEALED
+from federation.events.aspects import RETIREMENT, STREAM_REVOKED
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import write_genesis_step
 from federation.writes.stream_revocation import build_revocation
 from souverix.internal.v1.bundle_pb2 import Manifest
-from souverix.internal.v1.facts_pb2 import Genesis
+from souverix.internal.v1.records_pb2 import Genesis
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import TrustFiles
@@ -124,7 +124,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     def change_root_ca(proposal: Proposal) -> None:
         trust = read_domain_trust(proposal, ROOT)
         assert trust is not None
-        record, stolen_ca = deepcopy(trust.fact), trust.certificates[0]
+        record, stolen_ca = deepcopy(trust.record), trust.certificates[0]
         record.rotation.id = "forged"
         record.roots[:] = [to_der(forged_root.certificate)]
         record.certificates[:] = [to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now, generation=1 << 50))]
@@ -133,7 +133,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
 
     def exclude_zone(proposal: Proposal) -> None:
         revocation = build_revocation(proposal.state, zone.id, "zone", {}, "forged")
-        proposal.write("zone", f"controllers/{zone.id}", STREAM_SEALED, revocation, principal="user:thief")
+        proposal.write("zone", f"controllers/{zone.id}", STREAM_REVOKED, revocation, principal="user:thief")
         proposal.write("zone", "domains/zone", RETIREMENT, RETIREMENT.message(domain="zone"), principal="user:thief")
         change_root_ca(proposal)
 
@@ -145,9 +145,11 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     theft.commit(fleet, root, exclude_zone)
     stolen = theft.replica_of(root)
     # An honest root sends nothing to a retired child, so deliver the events as a modified root would.
-    runs = [run for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20)) for run in commit.runs]
+    batches = [
+        batch for commit in fleet.clock.run(stolen.read_commits(first_offset, 1 << 20)) for batch in commit.batches
+    ]
     with pytest.raises(WriteOutcomeUnknown):  # The revocation makes the zone replay its log.
-        theft.commit(fleet, zone, lambda proposal: [proposal.receive(root.id, run) for run in runs])
+        theft.commit(fleet, zone, lambda proposal: [proposal.receive(root.id, batch) for batch in batches])
     fleet.advance(seconds=5)
     assert theft.replica_of(zone).signing_blocked
     root.stop()

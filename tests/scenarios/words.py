@@ -29,7 +29,7 @@ VALUES: dict[str, Callable[[Any], str]] = {
         + (f" next={body.next_master}" if body.next_master else "")
     ),
     "key_grant": lambda body: f"key granted from incarnation {body.first_incarnation or 1} on",
-    "admission": lambda body: "timestamps capped",
+    "timestamp_cap": lambda body: "timestamps capped",
     "confirmation": lambda body: f"confirmed up to event {body.sequence}",
     "conflict": lambda body: f"conflict of {len(body.siblings)} values recorded",
 }
@@ -42,9 +42,11 @@ def events(stream: StreamId, first: int, last: int) -> str:
     return f"{stream.domain}/{stream.lane.name.lower()} {numbers}{by}"
 
 
-def events_in(runs: Iterable[event_pb2.Run]) -> str:
-    """Describes the events of runs."""
-    return ", ".join(events(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs)
+def events_in(batches: Iterable[event_pb2.EventBatch]) -> str:
+    """Describes the events of batches."""
+    return ", ".join(
+        events(stream_from_message(batch.stream), batch.first_sequence, batch.signature.sequence) for batch in batches
+    )
 
 
 def writer(origin: Origin) -> str:
@@ -76,10 +78,10 @@ def values(state: FederationState, key: Key, siblings: Siblings) -> str:
     return text
 
 
-def facts(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
-    """Returns all facts of a state, in effect or not: what identifies them, their text and their events."""
+def records(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
+    """Returns all records of a state, in effect or not: what identifies them, their text and their events."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)
-    for run in find_unapplied_batches(state):
-        name = events(stream_from_message(run.stream), run.first_sequence, run.last_sequence)
-        yield run.name, (f"{name}: no effect, {run.reason}", None)
+    for batch in find_unapplied_batches(state):
+        name = events(stream_from_message(batch.stream), batch.first_sequence, batch.last_sequence)
+        yield batch.name, (f"{name}: no effect, {batch.reason}", None)

@@ -10,7 +10,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, choose_restored_incarnation
-from federation.rules.root_succession import genesis_message
+from federation.rules.root_key_rotation import genesis_message
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
@@ -18,7 +18,7 @@ from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.signing_blocked import check_signing_key
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties
 from tests.simulation.backups import Backups
@@ -192,14 +192,14 @@ class Controller:
             self.dial_soon()
 
     def note_receipts(self, built: BuiltCommit) -> None:
-        """At the root: records the latest timestamp that a correct clock could have had when a run arrived (I7)."""
+        """At the root: records the latest timestamp that a correct clock could have had when a batch arrived (I7)."""
         if self.parent is not None:
             return
-        for run, commit in self.log.runs_added_by(built.commit):
+        for batch, commit in self.log.batches_added_by(built.commit):
             bound = max(commit.clock, ms_to_hlc(commit.time_ms + MAX_AHEAD_MS))
-            stream = stream_from_message(run.stream)
+            stream = stream_from_message(batch.stream)
             if stream.origin.controller != self.name:
-                self.fleet.history.note_received_at_root(stream, run, bound)
+                self.fleet.history.note_received_at_root(stream, batch, bound)
 
     # Sessions with the parent.
 
@@ -442,7 +442,7 @@ class Fleet:
         if leader is None or not leader.alive:
             self.world.after(50, self._begin)
             return
-        genesis = facts_pb2.Genesis(
+        genesis = records_pb2.Genesis(
             domain=root.domain,
             authority=authority_pb2.AuthorityRecord(
                 domain=root.domain,
@@ -452,7 +452,7 @@ class Fleet:
                 since=[1],
                 controller=root.name,
             ),
-            key=facts_pb2.KeyGrant(
+            key=records_pb2.KeyGrant(
                 controller=root.name,
                 domain=root.domain,
                 key_id=root.signers[0].key_id,

@@ -1,10 +1,10 @@
-"""Key changes, revoked controllers and forged runs."""
+"""Key changes, revoked controllers and forged batches."""
 
 from __future__ import annotations
 
 from controller.fleet.recovery import is_recovering, require_not_recovering
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
-from federation.events.chain import extend_chain, seal
+from federation.events.aspects import KEY_GRANT, STREAM_REVOKED
+from federation.events.chain import extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import FederationState
@@ -28,7 +28,7 @@ REPLACED = 0.8
 
 
 class Intrigue:
-    """What operators do with keys, and intruders with runs."""
+    """What operators do with keys, and intruders with batches."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -58,7 +58,7 @@ class Intrigue:
                 revocation = decide_revocation(
                     state, name, domain, "stolen", is_recovering=is_recovering(state, proposal.identity)
                 )
-            proposal.write(domain, f"controllers/{name}", STREAM_SEALED, revocation, principal=PRINCIPAL)
+            proposal.write(domain, f"controllers/{name}", STREAM_REVOKED, revocation, principal=PRINCIPAL)
             if world.happens(REPLACED):
                 grant_key(proposal, child, is_replacement=True)
             world.trace(f"{replica.name} revokes {name} as of {age_ms} ms ago")
@@ -91,7 +91,7 @@ class Intrigue:
         world.chance.choice(masters).submit(grant, lambda *_: None)
 
     def forge(self) -> None:
-        """An intruder sends a forged run from a controller to its parent."""
+        """An intruder sends a forged batch from a controller to its parent."""
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.controllers[1:])
         assert child.parent is not None
@@ -112,8 +112,8 @@ class Intrigue:
 
         replica.submit(receive, done)
 
-    def _forged(self, state: FederationState, child: Controller) -> event_pb2.Run | None:
-        """Returns a run that continues a stream, with no key, another controller's key, or an old one."""
+    def _forged(self, state: FederationState, child: Controller) -> event_pb2.EventBatch | None:
+        """Returns a batch that continues a stream, with no key, another controller's key, or an old one."""
         world = self._world
         stream, signer = world.chance.choice(
             [
@@ -134,16 +134,18 @@ class Intrigue:
         self._fleet.history.forged.add(stream)
         self._count += 1
         event = event_pb2.Event(
-            stamp=1 << 62,
+            hlc=1 << 62,
             subject="policies/p0",
             principal="user:forged",
             policy=policy_pb2.PolicySpec(version=f"forged {self._count}"),
         ).SerializeToString()
         chain_hash = extend_chain(state.chain_hash(stream), [event])
-        made = seal(signer or signer_of("nobody"), stream, at + 1, chain_hash)
+        made = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
             made.key_id = child.signer_for(state).key_id
-        return event_pb2.Run(stream=stream_to_message(stream), first_sequence=at + 1, events=[event], seal=made)
+        return event_pb2.EventBatch(
+            stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=made
+        )
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))

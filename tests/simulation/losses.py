@@ -17,21 +17,21 @@ from federation.events.aliases import find_alias
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import WriteId, identify
 from tests.simulation.world import InvariantViolated
 
 
 def iter_writes(commits: Iterable[event_pb2.Commit], lane: Lane | None = None) -> Iterator[tuple[StreamId, Write]]:
-    """Yields the events in the runs of some commits, optionally only those of one lane."""
+    """Yields the events in the batches of some commits, optionally only those of one lane."""
     decoder = EventDecoder()
     for commit in commits:
-        for run in commit.runs:
-            if lane is not None and run.stream.lane != int(lane):
+        for batch in commit.batches:
+            if lane is not None and batch.stream.lane != int(lane):
                 continue
-            stream = stream_from_message(run.stream)
-            for write in filter(None, decoder.decode_run(stream, run, run.events[:])):
+            stream = stream_from_message(batch.stream)
+            for write in filter(None, decoder.decode_batch(stream, batch, batch.events[:])):
                 yield stream, write
 
 
@@ -107,7 +107,7 @@ def _require_reports(
     holder: Controller,
     commits: Iterable[event_pb2.Commit],
     accounted: set[WriteId],
-    reports: list[facts_pb2.DroppedEvents],
+    reports: list[records_pb2.DroppedEvents],
 ) -> set[WriteId]:
     """Returns the writes in `commits` that are not `accounted` for, all of which must be reported."""
     reported = set()
@@ -125,7 +125,7 @@ def _require_reports(
     return reported
 
 
-def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
+def list_reports(fleet: Fleet) -> list[records_pb2.DroppedEvents]:
     """Returns the reports of dropped and voided events that the members show."""
     return [
         key.require(state)
@@ -135,12 +135,12 @@ def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
     ]
 
 
-def is_reported(reports: Iterable[facts_pb2.DroppedEvents], domain: str, write: Write) -> bool:
+def is_reported(reports: Iterable[records_pb2.DroppedEvents], domain: str, write: Write) -> bool:
     """Returns whether a report names a write, or counts a write that has no request ID."""
-    name = (write.subject, write.aspect, write.request_id or write.stamp)
+    name = (write.subject, write.aspect, write.request_id or write.hlc)
     return any(
         (not write.request_id and report.count > len(report.events))
-        or any(name == (e.subject, e.aspect, e.request_id or e.stamp) for e in report.events)
+        or any(name == (e.subject, e.aspect, e.request_id or e.hlc) for e in report.events)
         for report in reports
         if report.domain == domain
     )

@@ -13,23 +13,23 @@ from unittest.mock import patch
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
 import controller.pki.storage_cipher as cipher_module
-import federation.state.moves as move_facts_module
-import federation.state.run_applier as progress_module
+import federation.state.batch_applier as progress_module
+import federation.state.moves as move_records_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
 import federation.sync.handshake as handshake_module
 import federation.sync.name_claims as name_claims_module
+import federation.writes.batch_verification as verification_module
 import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.placement as placement_module
-import federation.writes.receipt as receipt_module
-import federation.writes.run_verification as verification_module
+import federation.writes.receive as receive_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
+from controller.features.rollouts import next_record as run_module
 from controller.features.rollouts import nodes as rollout_nodes
 from controller.features.rollouts import progress as rollout_progress
-from controller.features.rollouts import run as run_module
 from controller.features.rollouts.budget import Ledger
 from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import desired_state as desired_state_module
@@ -44,8 +44,8 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
+from federation.state.batch_applier import BatchApplier
 from federation.state.conflicts import ConflictLedger
-from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
 from federation.state.voided_events import VoidedEvents
@@ -57,7 +57,7 @@ from federation.writes.domains import ConflictStrategyCache
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from tests.simulation import clients as clients_module
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.rollouts import planted as rollout_bugs
@@ -107,7 +107,7 @@ def _merge_dropping_losers(original: Callable[..., Any]) -> Callable[..., Any]:
         merged: Siblings = original(held, write)
         if merged is held:
             return held
-        return (max(merged, key=lambda s: (s.term, s.stamp, s.origin)),)
+        return (max(merged, key=lambda s: (s.term, s.hlc, s.origin)),)
 
     return merge
 
@@ -150,9 +150,9 @@ def _crash_losing_last_commit(original: Callable[..., Any]) -> Callable[..., Any
         log = replica.controller.log
         if log.commits:
             log.data.pop()
-            for run in log.commits.pop().runs:
-                stream = stream_from_message(run.stream)
-                log.durable[stream] = run.first_sequence - 1
+            for batch in log.commits.pop().batches:
+                stream = stream_from_message(batch.stream)
+                log.durable[stream] = batch.first_sequence - 1
 
     return crash
 
@@ -199,8 +199,8 @@ def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
     return tick
 
 
-def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda timestamp_caps, domain, lane, write: write.stamp
+def _ignore_timestamp_caps(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda timestamp_caps, domain, lane, write: write.hlc
 
 
 def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -210,8 +210,8 @@ def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
-    def evaluate(peer: str, stream: Any, run: Any, state: FederationState, reason: str) -> Any:
-        return original(peer, stream, run, state, reason)._replace(receipt=Receipt.QUARANTINED)
+    def evaluate(peer: str, stream: Any, batch: Any, state: FederationState, reason: str) -> Any:
+        return original(peer, stream, batch, state, reason)._replace(result=ReceiveResult.QUARANTINED)
 
     return evaluate
 
@@ -231,10 +231,10 @@ def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _apply_last_twice(original: Callable[..., Any]) -> Callable[..., Any]:
-    def bring(progress: Any, stream: Any, held: Any, run: Any, applied: Any, merges: Any) -> Any:
-        reason = original(progress, stream, held, run, applied, merges)
-        if not reason and run.writes[-1]:
-            merges.single(stream, run.writes[-1], applied)
+    def bring(progress: Any, stream: Any, held: Any, batch: Any, applied: Any, merges: Any) -> Any:
+        reason = original(progress, stream, held, batch, applied, merges)
+        if not reason and batch.writes[-1]:
+            merges.single(stream, batch.writes[-1], applied)
         return reason
 
     return bring
@@ -257,9 +257,9 @@ def _audit_only_here(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _remove_current_values(original: Callable[..., Any]) -> Callable[..., Any]:
-    def look_at(superseded: Any, stream: Any, run: Any, time_ms: int) -> None:
-        original(superseded, stream, run, time_ms)
-        superseded.events.setdefault(stream, set()).add(run.seal.sequence)
+    def look_at(superseded: Any, stream: Any, batch: Any, time_ms: int) -> None:
+        original(superseded, stream, batch, time_ms)
+        superseded.events.setdefault(stream, set()).add(batch.signature.sequence)
 
     return look_at
 
@@ -278,8 +278,8 @@ def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]
     )
 
 
-def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda chain_hash, run: any(map(is_pruned, run.events)) or original(chain_hash, run)
+def _trust_pruned_batches(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda chain_hash, batch: any(map(is_pruned, batch.events)) or original(chain_hash, batch)
 
 
 #: Bugs that only remove a second protection, and are never planted alone.
@@ -297,33 +297,33 @@ PLANTED: dict[str, PlantedBug] = {
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
-    "current-values-removed": PlantedBug("I3", SupersededEventFinder, "_scan_run", _remove_current_values),
-    "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
+    "current-values-removed": PlantedBug("I3", SupersededEventFinder, "_scan_batch", _remove_current_values),
+    "grants-unchecked": PlantedBug("I4", progress_module, "check_batch", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug("I5", transfers_module, "next_authority_record", _transfer_under_the_same_term),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
     "terms-unranked": PlantedBug("I6", FederationState, "rank", _rank_without(term=())),
-    "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.EQUAL)),
+    "later-wins": PlantedBug("I6", FederationState, "rank", _rank_without(weight=Weight.NORMAL)),
     "master-always-wins": PlantedBug("I6", state_module, "write_weight", _ignore_marks),
     "strategy-turns-winners": PlantedBug("I6", FederationState, "rank", _rank_by_present_strategy),
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
-    "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
+    "timestamp-caps-ignored": PlantedBug("I7", TimestampCaps, "effective_hlc", _ignore_timestamp_caps),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "handle_clock_regression", _always(None)),
-    "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),
+    "apply-twice": PlantedBug("I9", BatchApplier, "_apply_batch", _apply_last_twice),
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
-    "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
+    "signatures-unverified": PlantedBug("I10", KeyRing, "is_signature_valid", _always(True)),
     "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
-    "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
+    "revoked-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
-    "versions-refused": PlantedBug("I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions),
+    "versions-refused": PlantedBug("I15", receive_module, "_classify_mismatched_batch", _refuse_other_versions),
     "detours-open": PlantedBug(
-        "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
+        "I11", receive_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
     ),
     "refused-takes-place": PlantedBug(
-        "I10", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
+        "I10", receive_module, "_permanent_rejection_reason", _always(""), "versions-refused"
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
@@ -348,7 +348,7 @@ PLANTED: dict[str, PlantedBug] = {
     "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses),
     "enrolled-on-current": PlantedBug("I34", membership, "pin_stable", rollout_bugs.enroll_on_current),
     "pruned-at-once": PlantedBug("I35", users_module, "prune_blockers", _always([])),
-    "finished-runs-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_runs),
+    "finished-rollouts-wake": PlantedBug("I36", Engine, "on_rows_changed", rollout_bugs.wake_all_rollouts),
     "waiting-waves-pass": PlantedBug("I37", rollout_progress, "_hold_for_waiting_nodes", _always(False)),
     "stragglers-start-together": PlantedBug(
         "I37", rollout_nodes, "count_open_waves", rollout_bugs.open_all_local_waves
@@ -366,7 +366,7 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-still-count": PlantedBug("I22", AuthorityTable, "retire", _always(None)),
     "retired-return": PlantedBug("I22", handshake_module, "close_if_retired", _always(None)),
     "late-declarations-stay": PlantedBug("I23", moves_module, "has_pending_work", _stop_copying_at_the_end),
-    "former-parent-writes-on": PlantedBug("I23", move_facts_module, "is_after_cutoff", _always(False)),
+    "former-parent-writes-on": PlantedBug("I23", move_records_module, "is_after_cutoff", _always(False)),
     "end-not-awaited": PlantedBug("I23", moves_module, "_is_writer_finished", _always(True)),
     "source-writes-on": PlantedBug("I23", signing_blocked_module, "pause_reason", _always("")),
     "recovery-mode-skipped": PlantedBug("I30", recovery_module, "is_recovering", _always(False)),
@@ -379,10 +379,10 @@ PLANTED: dict[str, PlantedBug] = {
     "theft-not-undone": PlantedBug("I40", ValidityChecker, "_has_invalid_events", _always(False)),
     "thief-follows-node": PlantedBug("I41", placement_module, "_may_copy_late", _always(True)),
     "thief-reclaims-node": PlantedBug("I41", node_chains_module, "_has_left_subtree", _always(False)),
-    "pruned-runs-unverified": PlantedBug("I41", verification_module, "matches_seal", _trust_pruned_runs),
+    "pruned-batches-unverified": PlantedBug("I41", verification_module, "matches_signature", _trust_pruned_batches),
     "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
-    "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),
+    "never-judged-again": PlantedBug("I15", BatchApplier, "advance", _leave_blocked),
 }
 
 

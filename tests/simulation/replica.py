@@ -42,7 +42,7 @@ Answer = Callable[[Any, Exception | None], None]
 MAX_REPLAYS = 8
 
 #: Reasons for unapplied runs that forgeries and revocations cause.
-EXPECTED = frozenset({"STREAM_SEALED", "SEAL_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
+EXPECTED = frozenset({"STREAM_REVOKED", "BATCH_SIGNATURE_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
 
 #: Delay before the next write to a full log.
 RETRY_MS = 100
@@ -203,7 +203,7 @@ class Replica:
         raise InvariantViolated("I1", f"{self.name} does not come to a state that stands")
 
     def _begin_anew(self) -> None:
-        """A fact makes something void that is in effect here, or ends the streams of this controller: the process
+        """A record makes something void that is in effect here, or ends the streams of this controller: the process
         restarts.
         """
         self.crash()

@@ -13,18 +13,18 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_genesis
 from federation.events import aspects
 from federation.events.aspects import GENESIS
-from federation.events.chain import chain_start, seal_message
+from federation.events.chain import chain_start, signature_message
 from federation.events.clock import HybridClock, hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import compute_etag
-from federation.rules.root_succession import genesis_message
+from federation.rules.root_key_rotation import genesis_message
 from federation.state.conflicts import UnrecordedConflict, build_conflict_record
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
-from souverix.internal.v1 import event_pb2, facts_pb2
+from federation.writes.receive import ReceiveResult
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
 
@@ -71,14 +71,14 @@ class Controller:
     def send_all(self, receiver: Controller, wall_ms: int) -> None:
         proposal = receiver.proposal(wall_ms)
         for commit, _ in list(self.commits):
-            for run in commit.runs:
-                if run.stream.controller != receiver.identity.controller:
-                    receipt = proposal.receive(self.identity.controller, run)
-                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE)
+            for batch in commit.batches:
+                if batch.stream.controller != receiver.identity.controller:
+                    receipt = proposal.receive(self.identity.controller, batch)
+                    assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE)
         receiver.commit(proposal)
 
 
-def begin_federation(root: Controller) -> facts_pb2.Genesis:
+def begin_federation(root: Controller) -> records_pb2.Genesis:
     genesis = create_genesis(ROOT_KEY, GLOBAL_KEY, root.identity.controller, GLOBAL)
     proposal = root.proposal(BEGIN_MS)
     proposal.write(GLOBAL, f"domains/{GLOBAL}", GENESIS, genesis, principal="controller:root")
@@ -108,8 +108,8 @@ def dots(write: Write) -> str:
 def describe(label: str, write: Write) -> dict[str, str]:
     return {
         f"{label}: sequence": str(write.sequence),
-        f"{label}: timestamp": f"{write.stamp:#x}",
-        f"{label}: milliseconds": str(hlc_to_ms(write.stamp)),
+        f"{label}: timestamp": f"{write.hlc:#x}",
+        f"{label}: milliseconds": str(hlc_to_ms(write.hlc)),
         f"{label}: context": dots(write),
         f"{label}: term": ".".join(map(str, write.term)),
     }
@@ -140,7 +140,7 @@ def worked_example() -> dict[str, str]:
 
     restored = zone.write_policy("v2-zone", BEGIN_MS + 120_000)
     assert zone.state.siblings(POLICY) == (restored,)
-    run = commit.runs[0]
+    batch = commit.batches[0]
     return {
         "root public key": ROOT_KEY.public_key.hex(),
         "global-control key ID": GLOBAL_KEY.key_id,
@@ -149,9 +149,9 @@ def worked_example() -> dict[str, str]:
         "genesis signature": genesis.signature.hex(),
         "h_0": chain_start(stream).hex(),
         "first event": first.raw.hex(),
-        "h_1": run.seal.chain_hash.hex(),
-        "seal message": seal_message(stream, 1, run.seal.chain_hash).hex(),
-        "seal signature": run.seal.signature.hex(),
+        "h_1": batch.signature.chain_hash.hex(),
+        "signed message": signature_message(stream, 1, batch.signature.chain_hash).hex(),
+        "batch signature": batch.signature.value.hex(),
         "hash after global's first commit": hash_after(EMPTY_HASH, root.commits[0][1]).hex(),
         "zone's second commit": f"{len(data)} bytes",
         **describe("zone's write", mine),

@@ -17,10 +17,10 @@ from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import check_etag
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.admission.table import RULES, aspects_to_check
 from controller.rpc.history import parse_as_of_time_ms, read_past_conflicts
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate
-from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import check_templates
@@ -44,7 +44,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_values, format_value_event_name, get_recorded_win_reason
 from federation.state.state import FederationState
 from federation.writes.node_chains import get_next_epoch
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import conflict_pb2
 
 #: Greater than every timestamp. Subtracting from it sorts the newest first, in the ascending order that
@@ -64,7 +64,7 @@ class ConflictService(ServicePart):
         if request.HasField("as_of_time"):
             state_view = await read_past_conflicts(self._replica, is_domain_in_scope, parse_as_of_time_ms(request))
         newest_first = sorted(
-            f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
+            f"{END_OF_TIME - write.hlc:017x}/{conflict_id}"
             for conflict_id, (key, write) in get_conflict_ledger(state_view).recorded.items()
             if is_domain_in_scope(key.domain)
             and (not request.states or _get_conflict_state(state_view, conflict_id) in request.states)
@@ -292,7 +292,7 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
         resource=key.subject if is_globally_named else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
         state=_get_conflict_state(state_view, conflict_id),
-        record_time=timestamp(hlc_to_ms(write.stamp)),
+        record_time=timestamp(hlc_to_ms(write.hlc)),
     )
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
@@ -309,7 +309,7 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
 
 
 def _build_value_message(
-    state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue
+    state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue
 ) -> conflict_pb2.ConflictValue:
     value = conflict_pb2.ConflictValue(
         principal=recorded_value.principal,
@@ -319,8 +319,8 @@ def _build_value_message(
         unconfirmed=recorded_value.unconfirmed,
         event=format_value_event_name(key.domain, key.aspect, recorded_value),
     )
-    if recorded_value.effective_stamp:
-        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_stamp)))
+    if recorded_value.effective_hlc:
+        value.write_time.CopyFrom(timestamp(hlc_to_ms(recorded_value.effective_hlc)))
     event = _find_event(state_view, key, recorded_value)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
@@ -330,13 +330,13 @@ def _build_value_message(
     return value
 
 
-def _find_event(state_view: StateView, key: Key, recorded_value: facts_pb2.RecordedValue) -> event_pb2.Event:
+def _find_event(state_view: StateView, key: Key, recorded_value: records_pb2.RecordedValue) -> event_pb2.Event:
     """Finds a value's event in the conflict record or among the current writes. Returns an empty event if not found."""
     raw_events = (write.raw for write in state_view.siblings(key) if _is_same_write(write, recorded_value))
     return event_pb2.Event.FromString(recorded_value.event or next(raw_events, b""))
 
 
-def _is_same_write(write: Write, recorded_value: facts_pb2.RecordedValue) -> bool:
+def _is_same_write(write: Write, recorded_value: records_pb2.RecordedValue) -> bool:
     event_id = (*write.origin, write.sequence)
     return event_id == (recorded_value.controller, recorded_value.incarnation, recorded_value.sequence)
 
@@ -362,8 +362,8 @@ def _check_etag(state_view: StateView, key: Key, expected_etag: str) -> None:
 
 
 def _select_value(
-    record: facts_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
-) -> facts_pb2.RecordedValue:
+    record: records_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
+) -> records_pb2.RecordedValue:
     matches = [
         value
         for value in record.siblings

@@ -1,4 +1,4 @@
-"""Performs TPM-based node enrollment. The admission rules are in `controller/fleet/enrollment/tpm_admission.py`."""
+"""Performs TPM-based node enrollment. The join rules are in `controller/fleet/enrollment/tpm_join.py`."""
 
 from __future__ import annotations
 
@@ -27,12 +27,7 @@ from controller.fleet.enrollment.enrollments import EnrollmentIndex, Record, sel
 from controller.fleet.enrollment.errors import EnrollmentRejected, QueueFull
 from controller.fleet.enrollment.hardware import find_listing, verify_manufacturer
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
-from controller.fleet.enrollment.tpm_admission import (
-    TpmAdmission,
-    TpmAdmissionContext,
-    TpmAdmissionDecision,
-    TpmApplicant,
-)
+from controller.fleet.enrollment.tpm_join import TpmApplicant, TpmJoinContext, TpmJoinDecision, TpmJoinEvaluator
 from controller.fleet.state_view import StateView, exists, find_node_placement, get_resource_name
 from controller.nodelink.agent_keys import draft_key_release, pinned_key
 from controller.nodelink.links import Links
@@ -115,7 +110,7 @@ class TpmEnrollments(ServicePart):
     def _verify_applicant(
         self, claim: ParsedTpmClaim, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> TpmApplicant:
-        """Verifies the TPM proof, and collects the evidence needed for the admission decision."""
+        """Verifies the TPM proof, and collects the evidence needed for the join decision."""
         try:
             self._nonces.check(request.nonce, wall_clock_ms())
         except EnrollmentRejected as error:
@@ -146,7 +141,7 @@ class TpmEnrollments(ServicePart):
             self._has_agent_key(message, request) or self._has_certificate(message, request),
             tokens.parse_token(message.token) if message.token else None,
             source,
-            message.run,
+            message.agent_instance_id,
         )
 
     def _has_agent_key(self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest) -> bool:
@@ -180,21 +175,21 @@ class TpmEnrollments(ServicePart):
             )
         )
 
-    def _decide(self, state_view: StateView, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
-        """Returns the admission decision for a TPM enrollment.
+    def _decide(self, state_view: StateView, applicant: TpmApplicant, now_ms: int) -> TpmJoinDecision:
+        """Returns the join decision for a TPM enrollment.
 
         Raises `QueueFull` if the approval queue is full, or `ServiceError` if this controller cannot enroll nodes yet.
         """
         check_authority_known(self._replica)
         is_node_listed = partial(self._enrollment_index().is_listed, self._own_domain)
-        context = TpmAdmissionContext(
+        context = TpmJoinContext(
             self._own_domain,
             self._replica.revocations,
             self._is_open_enrollment,
             is_node_listed,
             self._is_other_agent_active,
         )
-        decision = TpmAdmission(state_view, context, applicant, now_ms).decide()
+        decision = TpmJoinEvaluator(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
             previous_record, queue = (self._read_stored_record(state_view, record), select_queue(record))
@@ -217,17 +212,19 @@ class TpmEnrollments(ServicePart):
             check_can_create_nodes(self._replica)
         return decision
 
-    def _is_other_agent_active(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
-        """Returns whether an agent process whose run ID is not in `ignored_runs` was seen after `after_ms`."""
+    def _is_other_agent_active(self, node: str, after_ms: int, ignored_instance_ids: Sequence[str]) -> bool:
+        """Returns whether an agent process whose instance ID is not in `ignored_instance_ids` was seen after
+        `after_ms`.
+        """
         link = self._links.get(node)
         if link is not None:
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
-            return link.run not in ignored_runs and last_seen_ms > after_ms
+            return link.agent_instance_id not in ignored_instance_ids and last_seen_ms > after_ms
         placement = find_node_placement(self._state, f"nodes/{node}", self._own_domain)
         link_state = None if placement is None else LINK_STATE.read(self._state, placement.domain, f"nodes/{node}")
         return (
             link_state is not None
-            and link_state.run not in ignored_runs
+            and link_state.agent_instance_id not in ignored_instance_ids
             and link_state.last_seen_time.ToMilliseconds() > after_ms
         )
 
@@ -303,7 +300,7 @@ class TpmEnrollments(ServicePart):
 
 
 def _write_tpm_binding(
-    context: WriteContext, decision: TpmAdmissionDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
+    context: WriteContext, decision: TpmJoinDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
 ) -> None:
     """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
     proposal, domain, subject = (context.proposal, decision.domain, f"nodes/{decision.record.tpm.node}")

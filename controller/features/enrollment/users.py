@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from federation.events.aspects import CERTIFICATE_AUTHORITY, EXISTENCE, JOIN_TOKEN, ROLE_BINDING
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import fingerprint, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import public_key_hash
@@ -29,7 +29,7 @@ from souverix.v1 import access_pb2, audit_pb2, enrollment_pb2, options_pb2
 _FIRST_BINDING = "bindings/first-administrator"
 
 
-class UserAdmission:
+class UserJoinHandler:
     """Handles join requests from users."""
 
     def __init__(self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator) -> None:
@@ -102,11 +102,11 @@ class UserAdmission:
         binding = access_pb2.RoleBindingSpec(
             role=options_pb2.ROLE_FLEET_ADMIN, members=[member], reason=record.spec.reason
         )
-        write(_FIRST_BINDING, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
+        write(_FIRST_BINDING, EXISTENCE, records_pb2.Existence(exists=True, time=now))
         write(_FIRST_BINDING, ROLE_BINDING, binding)
         if CERTIFICATE_AUTHORITY.read(proposal, domain, f"domains/{domain}") is None:
             certificates = [to_der(self._issuer.current_ca().certificate)]
-            ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=certificates)
+            ca_record = records_pb2.CertificateAuthority(domain=domain, certificates=certificates)
             write(f"domains/{domain}", CERTIFICATE_AUTHORITY, ca_record)
         audit = audit_pb2.AuditRecord(
             principal=record.create_principal,

@@ -18,19 +18,19 @@ from controller.features.graph.health import fill_health
 from controller.features.graph.outlined import OutlinedGraph, check_outline
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
-from controller.fleet.edges import get_declared_edge, load_declared_edges
+from controller.fleet.graph.edges import get_declared_edge, load_declared_edges
+from controller.fleet.graph.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints, make_vertex_name
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.fields import check_relationship
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints, make_vertex_name
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import get_current_freshness
+from controller.rpc.admission.checks import endpoint_domains
 from controller.rpc.graph_sources import DomainSource, RolloutSource
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_all_past_records
 from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules.checks import endpoint_domains
 from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import NodeSelection, select_nodes
 from controller.sync.peer_view import PeerView

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
-from controller.fleet.vertices import Edge
+from controller.fleet.graph.vertices import Edge
 
 #: Maximum number of vertices in a result: more than a UI can display, but few enough to compute within a second.
 MAX_VERTICES = 10_000

@@ -15,20 +15,20 @@ from pathlib import Path
 
 from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.content.blobs import BlobStore
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
-from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.files import make_private_directory, sync_directory, write_durably
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.errors import TrustError
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.moves import sign_notice
@@ -42,7 +42,7 @@ FORMER_DIRECTORY = "former"
 #: The files in `data_dir` that are specific to one event log. An etcd log stays under its own key prefix, and the
 #: archive ignores segments of other logs, so neither needs to be moved.
 LOG_FILES = (
-    "log.sqlite*", "store.sqlite*", "sboms.sqlite*", "witness.json", "incarnation.json", "bundles",
+    "log.sqlite*", "store.sqlite*", "sboms.sqlite*", "last_seen_head.json", "incarnation.json", "bundles",
 )  # fmt: skip
 
 #: Seconds before a failed switch is retried.
@@ -98,7 +98,7 @@ class SuccessorSwitch:
                 self._shared_successors.add(move.successor)
         if outgoing_move is not None:
             trust = read_domain_trust(state, outgoing_move.source)
-            ca_record = trust.fact if trust is not None else CertificateAuthority()
+            ca_record = trust.record if trust is not None else CertificateAuthority()
             await asyncio.to_thread(self._stage_files, outgoing_move, ca_record)
             _log.info("restarting as the successor domain's controller", extra={"successor": outgoing_move.successor})
             raise DomainMoved

@@ -17,6 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
+from controller.content.blobs import BlobStore
+from controller.content.owners import ContentClaim
 from controller.errors.exceptions import DataRestricted, JournalError, ServiceError, partial_write
 from controller.eventlog.errors import LogError
 from controller.features.peers.review.pauses import ImportPauses
@@ -24,12 +26,10 @@ from controller.features.peers.review.preview import ImportReview
 from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.twin.progress import get_report_stall_key
 from controller.nodelink.gauges import GaugePublisher
-from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
-from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import ServicePart
@@ -70,7 +70,7 @@ from souverix.formats.bundle.reader import read_unverified_grant
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
-from souverix.internal.v1.facts_pb2 import ReportStall
+from souverix.internal.v1.records_pb2 import ReportStall
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
@@ -326,7 +326,7 @@ class BundleMethods(ServicePart):
         """
         with await open_in_thread(path, "rb") as file:
             signed_grant = await asyncio.to_thread(read_unverified_grant, file, self._private_key)
-        if not signed_grant.runs:
+        if not signed_grant.batches:
             return
         try:
             grant = self._links.grants.verify(signed_grant)

@@ -31,7 +31,7 @@ from federation.events.aspects import (
     NAME_COLLISION,
     REVOCATION_TARGET,
     SECRET_KEY,
-    STREAM_SEALED,
+    STREAM_REVOKED,
 )
 from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
@@ -43,7 +43,7 @@ from federation.writes.proposal import FULL_BYTES
 from federation.writes.stream_revocation import build_revocation
 from federation.writes.transfers import authority_key
 from souverix.formatting import enum_field_name
-from souverix.internal.v1.facts_pb2 import StreamSealed
+from souverix.internal.v1.records_pb2 import StreamRevocation
 from souverix.v1 import controller_pb2
 from souverix.v1.controller_pb2 import Member
 
@@ -152,7 +152,7 @@ class MembershipConfirmation(ServicePart):
             for excluded_member in excluded_members:
                 write_retirement(context, excluded_member.domain, reason)
             for revocation in revocations:
-                context.write(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED, revocation)
+                context.write(revocation.domain, f"controllers/{revocation.controller}", STREAM_REVOKED, revocation)
             replace_key = request.replace_key or bool(excluded_members)
             recovery.confirm(context.write, context.proposal, replace_key=replace_key)
 
@@ -223,15 +223,15 @@ class MembershipConfirmation(ServicePart):
                 grant = pending_grants[member.controller]
                 admit(context.proposal, grant)
                 if member.admitted:
-                    self._audit_admission(context, caller, grant)
+                    self._audit_confirmation(context, caller, grant)
             elif member.excluded:
                 context.write(*authority_key(member.domain), lost_records[member.domain])
             elif member.state != controller_pb2.MEMBERSHIP_STATE_TRUSTED:
-                raise _admission_error(member)
+                raise _confirmation_error(member)
         if context.proposal.size - start_size > FULL_BYTES:
             raise InvalidField("admit", "lists too many children for one commit; admit fewer children at a time")
 
-    def _audit_admission(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
+    def _audit_confirmation(self, context: WriteContext, caller: Caller, grant: Grant) -> None:
         record = caller.audit_record(
             "controller.admitted",
             resource=f"domains/{grant.domain}",
@@ -279,7 +279,7 @@ class MembershipConfirmation(ServicePart):
 
     async def _build_revocations(
         self, preview: controller_pb2.ConfirmMembershipResponse, excluded_members: Sequence[Member], reason: str
-    ) -> list[StreamSealed]:
+    ) -> list[StreamRevocation]:
         """Builds the revocations that invalidate the events received from the excluded controllers since the
         restore.
         """
@@ -302,7 +302,7 @@ class MembershipConfirmation(ServicePart):
         return revocations
 
 
-def _admission_error(member: Member) -> WrongState:
+def _confirmation_error(member: Member) -> WrongState:
     if member.state == controller_pb2.MEMBERSHIP_STATE_MISSING:
         return WrongState(
             f"{member.controller} has not presented its grant to this replica",

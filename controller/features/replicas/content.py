@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 
 from controller.auth.caller import Caller
+from controller.content.blobs import BlobStore, ChunkMissing, InvalidChunk
+from controller.content.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ContentReplicationSignal
 from controller.readmodel.store.snapshots import SnapshotError
-from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
-from controller.replica.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import ServicePart
@@ -64,7 +64,7 @@ class ContentMethods(ServicePart):
             raise InvalidField("store", "is required")
         self._record_activity(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
         reply = await self._additions[request.store].poll(request)
-        reply.feed_stamp = self._feeds.own_stamp
+        reply.feed_digest = self._feeds.own_digest
         if self._replica.is_leader:
             reply.is_leader_stalled = self._replica.is_stalled
         return reply

@@ -16,13 +16,13 @@ from typing import Any
 
 import grpc
 
+from controller.content.blobs import BlobStore, BlobStoreError
+from controller.content.content_feed import Item
 from controller.eventlog.errors import LogError
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY
 from controller.readmodel.store.snapshots import LocalStore, SnapshotError
-from controller.replica.blobs import BlobStore, BlobStoreError
-from controller.replica.content_feed import Item
 from controller.replica.directory import ReplicaDirectory
 from controller.replica.replica import REPLAY_READ_BYTES, Replica
 from controller.scheduling.tasks import cancel_and_wait
@@ -247,7 +247,7 @@ class ContentReplicator:
         try:
             while index_task is not None or self._loaded_credentials() is credentials:
                 reply = await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
-                self._feeds.record_replica_stamp(request.source, reply.feed_stamp)
+                self._feeds.record_replica_digest(request.source, reply.feed_digest)
                 if reply.HasField("is_leader_stalled"):
                     self._replica.record_leader_status(is_stalled=reply.is_leader_stalled)
                 if reply.has_gap or (index_task is None and not request.has_index):

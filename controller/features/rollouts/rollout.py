@@ -5,30 +5,30 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
-from controller.fleet.revisions.marks import Marks, RolloutId
 from controller.fleet.rollouts import gates, jobs
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView
 from federation.events.identifiers import Key
-from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.internal.v1.revisions_pb2 import RolloutStop
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """The rollout of a policy or job, as the domain of `run` sees it."""
+    """The rollout of a policy or job, as the domain of `domain_rollout` sees it."""
 
-    run: DomainRun
+    domain_rollout: DomainRollout
     strategy: RolloutStrategy
     #: The ID of the revision that is offered to the domain, or an empty string if there is none.
     revision: str = ""
     #: The ID of the revision that nodes move to, or an empty string for none.
     target: str = ""
-    #: Where the marks of `revision` are stored.
+    #: Where the decisions of `revision` are stored.
     id: RolloutId | None = None
     is_staged: bool = True
     #: Whether the target has passed all waves of the lead domain.
@@ -41,7 +41,7 @@ class Rollout:
     #: Why the latest change is waiting for approval, or an empty string.
     approval_blocker: str = ""
     skips_waves: bool = False
-    #: See `RolloutRun.epoch`.
+    #: See `DomainRolloutRecord.epoch`.
     epoch: str = ""
     #: The air-gapped site that contains the domain, or an empty string.
     site: str = ""
@@ -55,12 +55,12 @@ class Rollout:
     @property
     def lead_domain(self) -> str:
         """The domain that opens the waves and distributes the budget: the top of the site, or else the owner."""
-        return self.site or self.run.owner
+        return self.site or self.domain_rollout.owner
 
     @property
     def is_lead(self) -> bool:
-        """Whether the run's domain is the lead domain."""
-        return self.run.domain == self.lead_domain
+        """Whether the rollout's domain is the lead domain."""
+        return self.domain_rollout.domain == self.lead_domain
 
     @property
     def initial_wave_count(self) -> int:
@@ -71,38 +71,38 @@ class Rollout:
     def local_stops(self) -> list[RolloutStop]:
         """The local stops of the domain and its ancestors that apply to `revision`. Aborts come first."""
         source = self.job or (self.history and self.history.find(self.revision))
-        return source.marks.local_stops if source else []
+        return source.decisions.local_stops if source else []
 
-    def matches_record(self, record: RolloutRun) -> bool:
+    def matches_record(self, record: DomainRolloutRecord) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
         return bool(record.holder) and (record.revision, record.target) == (self.revision, self.target)
 
 
-def read_rollout(state_view: StateView, run: DomainRun) -> Rollout | None:
-    """Returns a run's rollout, or None if the job does not exist or the policy has never existed."""
-    if run.is_job:
-        job = jobs.read_job(state_view, run.name, run.domain)
-        return _build_job_rollout(run, job) if job else None
-    history = read_policy_history(state_view, run.owner, run.id, run.domain)
-    return _build_policy_rollout(run, history) if history.latest else None
+def read_rollout(state_view: StateView, domain_rollout: DomainRollout) -> Rollout | None:
+    """Returns the `Rollout` of a domain rollout, or None if the job does not exist or the policy has never existed."""
+    if domain_rollout.is_job:
+        job = jobs.read_job(state_view, domain_rollout.name, domain_rollout.domain)
+        return _build_job_rollout(domain_rollout, job) if job else None
+    history = read_policy_history(state_view, domain_rollout.owner, domain_rollout.id, domain_rollout.domain)
+    return _build_policy_rollout(domain_rollout, history) if history.latest else None
 
 
-def owner_run_for_key(key: Key) -> DomainRun | None:
-    """Returns the owner domain's run for the policy or job that a key belongs to, or None for unrelated keys."""
-    if run := parse_exception_subject(key.domain, key.subject):
-        return run._replace(domain=run.owner)
+def owner_rollout_for_key(key: Key) -> DomainRollout | None:
+    """Returns the owner domain's rollout for the policy or job that a key belongs to, or None for unrelated keys."""
+    if domain_rollout := parse_exception_subject(key.domain, key.subject):
+        return domain_rollout._replace(domain=domain_rollout.owner)
     if job := jobs.job_for_key(key):
-        return DomainRun(job[0], job[0], f"jobs/{job[1]}")
+        return DomainRollout(job[0], job[0], f"jobs/{job[1]}")
     if policy := get_policy_for_key(key):
-        return DomainRun(policy[0], policy[0], f"policies/{policy[1]}")
+        return DomainRollout(policy[0], policy[0], f"policies/{policy[1]}")
     return None
 
 
-def read_run_record(state_view: StateView, run: DomainRun, domain: str) -> RolloutRun:
+def read_rollout_record(state_view: StateView, domain_rollout: DomainRollout, domain: str) -> DomainRolloutRecord:
     """Returns a copy of a domain's progress record for a rollout, or an empty record if the domain has not
     written one.
     """
-    return run.key_in(domain).read(state_view) or RolloutRun()
+    return domain_rollout.key_in(domain).read(state_view) or DomainRolloutRecord()
 
 
 def get_step_restrictions(
@@ -112,21 +112,21 @@ def get_step_restrictions(
 
     `now_ms` is the current time in milliseconds since the epoch, which determines whether an exception applies.
     """
-    domain, history = rollout.run.domain, rollout.history
+    domain, history = rollout.domain_rollout.domain, rollout.history
     if job := rollout.job:
         return jobs.get_job_restrictions(state_view, job, domain, now_ms)
     if history is None or history.target is None or is_rollback:
-        return get_restrictions(state_view, domain, rollout.run.name, now_ms)
+        return get_restrictions(state_view, domain, rollout.domain_rollout.name, now_ms)
     return gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
 
 
-def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
+def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:
     current, target = history.offered, history.target
     # A site's state describes the revision that it runs. Approvals are up to the owner.
     approval_blocker = "" if history.site else gates.why_unapproved(history)
     if current is None:
         return Rollout(
-            run,
+            domain_rollout,
             history.strategy,
             is_staged=history.is_staged,
             is_stable=True,
@@ -135,7 +135,7 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
             history=history,
         )
     return Rollout(
-        run,
+        domain_rollout,
         history.strategy,
         revision=current.id,
         target=id_or_empty(target),
@@ -144,41 +144,41 @@ def _build_policy_rollout(run: DomainRun, history: PolicyHistory) -> Rollout:
         is_stable=target is None or target.has_passed_waves,
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
-        stop_reason=_stop_reason(current.marks),
-        stopped_by=_name_stopping_users(current.marks),
+        stop_reason=_stop_reason(current.decisions),
+        stopped_by=_name_stopping_users(current.decisions),
         approval_blocker=approval_blocker,
         # A bundle arrives long after the emergency, and the site may never have run the revision's content.
         skips_waves=current.skips_waves and not history.site,
-        epoch=f"{current.id}/{(target or current).marks.resumes}",
+        epoch=f"{current.id}/{(target or current).decisions.resumes}",
         site=history.site,
-        site_stops=_find_site_stops(current.marks),
+        site_stops=_find_site_stops(current.decisions),
         history=history,
     )
 
 
-def _build_job_rollout(run: DomainRun, job: jobs.Job) -> Rollout:
+def _build_job_rollout(domain_rollout: DomainRollout, job: jobs.Job) -> Rollout:
     return Rollout(
-        run,
+        domain_rollout,
         job.spec.strategy,
         revision=job.revision,
         target=job.revision,
         id=job.rollout,
         is_stable=job.passed_ms is not None,
-        is_paused=job.marks.is_paused,
-        is_aborted=job.marks.has_abort,
-        stop_reason=_stop_reason(job.marks),
-        stopped_by=_name_stopping_users(job.marks),
+        is_paused=job.decisions.is_paused,
+        is_aborted=job.decisions.has_abort,
+        stop_reason=_stop_reason(job.decisions),
+        stopped_by=_name_stopping_users(job.decisions),
         approval_blocker=jobs.why_unapproved(job),
-        epoch=f"{job.revision}/{job.marks.resumes}",
+        epoch=f"{job.revision}/{job.decisions.resumes}",
         site=job.site,
         is_withheld=job.is_withheld,
-        site_stops=_find_site_stops(job.marks),
+        site_stops=_find_site_stops(job.decisions),
         job=job,
     )
 
 
-def _find_site_stops(marks: Marks) -> tuple[RolloutStop, ...]:
-    return tuple(stop for stop in marks.local_stops if not is_manual(stop))
+def _find_site_stops(decisions: DecisionLog) -> tuple[RolloutStop, ...]:
+    return tuple(stop for stop in decisions.local_stops if not is_manual(stop))
 
 
 def describe_local_stops(rollout: Rollout) -> str:
@@ -190,21 +190,21 @@ def describe_local_stops(rollout: Rollout) -> str:
         if not stop.abort and stop.domain in aborted_domains:
             continue
         text = f"{'aborted' if stop.abort else 'paused'} in {stop.domain}"
-        if stop.domain == rollout.run.domain:
+        if stop.domain == rollout.domain_rollout.domain:
             text += f" by {stop.principal}" if is_manual(stop) else ""
             text += f": {stop.reason}" if stop.reason else ""
         descriptions.append(text)
     return "; ".join(dict.fromkeys(descriptions))
 
 
-def _stop_reason(marks: Marks) -> str:
-    return next((stop.reason for stop in marks.stops if stop.reason), "")
+def _stop_reason(decisions: DecisionLog) -> str:
+    return next((stop.reason for stop in decisions.stops if stop.reason), "")
 
 
-def _name_stopping_users(marks: Marks) -> str:
+def _name_stopping_users(decisions: DecisionLog) -> str:
     return ", ".join(
         f"{'aborted' if stop.abort else 'paused'} by {stop.principal}"
-        for stop in marks.stops
+        for stop in decisions.stops
         # The reason of a pause that is inherited from an earlier revision already names the user.
         if is_manual(stop) and stop.principal not in stop.reason
     )

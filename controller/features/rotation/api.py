@@ -44,7 +44,7 @@ from controller.rpc.writes import generate_id, write
 from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import (
     ca_domain_path,
@@ -58,7 +58,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.generations import get_generation, highest_generation, next_generation
-from souverix.trust.succession import find_reachable_roots
+from souverix.trust.root_ca_rotation import find_reachable_roots
 from souverix.v1 import rotation_pb2
 
 #: Length of a rotation ID, in hexadecimal digits.
@@ -298,11 +298,11 @@ class RotationService(ServicePart):
         self, trust: DomainTrust, roots: tuple[x509.Certificate, ...], new_root: rotation_pb2.NewRoot
     ) -> None:
         """Raises `InvalidField` unless the new root is endorsed by a trusted root and certifies the active CA key."""
-        if self._state.authority.records[trust.fact.domain].parent:
+        if self._state.authority.records[trust.record.domain].parent:
             raise InvalidField("new_root", "can only be set for the root domain")
         with _raise_as_invalid_field("new_root"):
-            root, ca = parse_der(new_root.succession.next), parse_der(new_root.ca_certificate)
-            if root not in find_reachable_roots(roots, [new_root.succession]):
+            root, ca = parse_der(new_root.rotation.next), parse_der(new_root.ca_certificate)
+            if root not in find_reachable_roots(roots, [new_root.rotation]):
                 raise InvalidField("new_root", "is not signed by a currently trusted root")
             if certificate_identity(root) != certificate_identity(roots[0]) or not find_issuer(root, [root]):
                 raise InvalidField(
@@ -321,7 +321,7 @@ class RotationService(ServicePart):
     ) -> None:
         """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
         verified_chain = verify_ca_chain(chain, roots, utc_now())
-        path = self._state.authority.get_path(trust.fact.domain)
+        path = self._state.authority.get_path(trust.record.domain)
         if (
             certificate_identity(chain[0]) != certificate_identity(trust.certificates[0])
             or ca_domain_path(verified_chain) != path

@@ -21,9 +21,9 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
-from souverix.internal.v1.facts_pb2 import TrustChain
+from souverix.internal.v1.records_pb2 import TrustChain
 from souverix.trust.certificates import compute_certificate_key_hash, find_issuer, parse_der
-from souverix.trust.succession import get_certificate_id, summarize_installed_trust
+from souverix.trust.root_ca_rotation import get_certificate_id, summarize_installed_trust
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
@@ -171,7 +171,7 @@ class StragglerSearch:
                 f"{reason}; issue a new certificate for each replica: souverixctl pki issue --replace",
             )
         elif not (reason or requirements.is_preparing or requirements.active_ca_id in installed_trust.authorities):
-            reason = f"its certificate chain does not include the active CA of {requirements.trust.fact.domain} yet"
+            reason = f"its certificate chain does not include the active CA of {requirements.trust.record.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 

@@ -13,6 +13,8 @@ import grpc
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
+from controller.content.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
+from controller.content.owners import OwnerIndex
 from controller.errors.exceptions import ServiceError
 from controller.features.supply.fields import check_artifact_spec, check_envelope, check_envelopes, check_supply_policy
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
@@ -21,15 +23,13 @@ from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.state_view import StateView
-from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_access import get_referenced_digests
 from controller.fleet.supply.missing_content import missing_content
+from controller.fleet.supply.policy_evaluator import is_stale, recorded_verdict
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
-from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
-from controller.replica.owners import OwnerIndex
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
@@ -187,8 +187,8 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 
         Offline nodes need the full history to catch up.
         """
-        if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
-            new.pin_successions.extend(old.pin_successions)
+        if not new.pin_rotations and "spec.pin_rotations" not in request.update_mask.paths:
+            new.pin_rotations.extend(old.pin_rotations)
 
     def fill_computed_fields(self, resource: artifact_pb2.SupplyPolicy, state_view: StateView, subject: str) -> None:
         """Sets the domain's effective policy and its trust digest."""

@@ -11,11 +11,13 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
+from controller.content.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_STORED, ImageChainVerifier
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.state_view import StateView, exists
-from controller.fleet.supply.admission_policy import (
+from controller.fleet.supply.content_access import can_access_content, get_referenced_blobs
+from controller.fleet.supply.policy_evaluator import (
     VERSION_NOT_PROVED,
     build_verdict,
     collect_summary_trust,
@@ -26,12 +28,10 @@ from controller.fleet.supply.admission_policy import (
     spec_digest,
     unsigned_version_reason,
 )
-from controller.fleet.supply.content_access import can_access_content, get_referenced_blobs
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification
 from controller.fleet.twin.progress import is_revoked
-from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -41,7 +41,7 @@ from federation.events.aspects import (
     ARTIFACT_VERDICT,
     AUTHORITY,
     KEY_RETIREMENT,
-    STREAM_SEALED,
+    STREAM_REVOKED,
     SUPPLY_POLICY,
 )
 from federation.events.clock import hlc_to_ms
@@ -76,7 +76,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
         for key in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
-        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED, KEY_RETIREMENT):
+        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_REVOKED, KEY_RETIREMENT):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
@@ -132,7 +132,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             if (document := await self._read_blob(domain, blob)) is not None
         }
         stored = self.state.winner(Key(domain, subject, ARTIFACT))
-        written_ms = hlc_to_ms(stored.stamp) if stored and stored.body() == spec else None
+        written_ms = hlc_to_ms(stored.hlc) if stored and stored.body() == spec else None
         summary_trust = collect_summary_trust(self.state, trust_domain, written_ms)
         verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *summary_trust)
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:

@@ -39,12 +39,12 @@ from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
 from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
-from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.state_view import StateView, committed_state
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
 
 
@@ -55,9 +55,9 @@ class Assignments:
     changes.
     """
 
-    def __init__(self, state_view: StateView, domain: str, supply_policy: AdmissionPolicy | None = None) -> None:
+    def __init__(self, state_view: StateView, domain: str, supply_policy: SupplyPolicyEvaluator | None = None) -> None:
         self.state_view, self.domain = state_view, domain
-        self.supply_policy = supply_policy or AdmissionPolicy(state_view, 0)
+        self.supply_policy = supply_policy or SupplyPolicyEvaluator(state_view, 0)
         #: The policies on the domain's path by resource name, from the root down, including deleted ones.
         self.histories = {history.name: history for history in histories_on_path(state_view, domain)}
         #: The policies whose revision can differ between nodes.
@@ -116,9 +116,9 @@ class AssignedNode:
 
     def __init__(self, assignments: Assignments, subject: str) -> None:
         self.assignments, self.subject = assignments, subject
-        self.facts, self.domain = assignments.state_view, assignments.domain
+        self.state_view, self.domain = assignments.state_view, assignments.domain
         #: A copy of the stored assignment, which the caller may modify and write.
-        self.record = read_assignment(self.facts, self.domain, subject)
+        self.record = read_assignment(self.state_view, self.domain, subject)
         self._merge_cache: dict[tuple[str, ...], EffectiveState] = {}
         #: Caches the assigned revision of each staged policy, keyed by the serialized `record`.
         self._pins: dict[bytes, dict[str, str]] = {}
@@ -126,12 +126,12 @@ class AssignedNode:
     @cached_property
     def declaration(self) -> NodeDeclaration:
         """The node's tags and override."""
-        return read_node_declaration(self.facts, self.domain, self.subject)
+        return read_node_declaration(self.state_view, self.domain, self.subject)
 
     @cached_property
     def report(self) -> LatestReport:
         """The node's latest report."""
-        return read_latest_report(self.facts, self.domain, self.subject)
+        return read_latest_report(self.state_view, self.domain, self.subject)
 
     # Pins.
 
@@ -282,12 +282,12 @@ class AssignedNode:
     def _describe_replication_wait(self) -> str:
         """Describes the data that has yet to be replicated for this node, or returns an empty string."""
         record = self.record
-        if is_in_transit(self.facts, self.domain, self.subject, record):
+        if is_in_transit(self.state_view, self.domain, self.subject, record):
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision_id in list_named_revisions(self.record):
             time_ms = record.revision_times_ms.get(revision_id)
             if self.assignments.is_awaiting_replication(policy, revision_id, time_ms):
-                if has_revoked_writer(self.facts, self.domain, self.subject, record):
+                if has_revoked_writer(self.state_view, self.domain, self.subject, record):
                     break  # An invented revision never arrives.
                 return _build_missing_revision_message(policy, revision_id)
         return ""

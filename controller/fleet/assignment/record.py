@@ -8,7 +8,7 @@ from typing import Final
 
 from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.domain_rules import path_to
-from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT, POLICY_REVISION
 from federation.events.identifiers import Key, StreamId
@@ -44,7 +44,7 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     siblings = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
         return _normalize_states(siblings[0].body()) if siblings else Assignment()
-    records = [write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))]
+    records = [write.body() for write in sorted(siblings, key=lambda write: (write.hlc, write.dot))]
     merged_record = Assignment(generation=max(record.generation for record in records))
     latest_steps: dict[str, Step] = {}
     for record in records:

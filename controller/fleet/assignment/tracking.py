@@ -19,10 +19,10 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.commands.delivery import DeliveryTarget
-from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_facts
+from controller.fleet.commands.messages import get_answered_state, get_delivery, iter_command_records
 from controller.fleet.connectivity.schedule import max_connection_gap_ms
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import StepLimits, get_step_limits
 from controller.fleet.state_view import StateView, set_time
 from controller.fleet.supply.config_files import OTHER_LABELS, file_drifts
@@ -68,7 +68,6 @@ def advance_steps(
         state_view: The state to read.
         domain: The node's domain.
         subject: The node, as "nodes/{id}".
-        now_ms: The current time, in milliseconds since the epoch.
         has_recent_heartbeat: Returns whether the node's last heartbeat is recent.
         find_nodes: Finds the members of the node's redundancy group.
         assignments: An optional cache, which must have been created for the same `state_view` and `domain`.
@@ -100,7 +99,7 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     is_success = step.state == StepPhase.SUCCEEDED.value
     if step.HasField("expire_time"):
         job = read_job(assignments.state_view, step.source, assignments.domain) if is_success else None
-        return job is not None and job.passed_ms is None and not job.marks.has_abort
+        return job is not None and job.passed_ms is None and not job.decisions.has_abort
     history = assignments.staged.get(step.source)
     target = history.target if history else None
     if history is None or target is None or target.id != step.revision:
@@ -108,8 +107,8 @@ def _is_active(step: Step, assignments: Assignments) -> bool:
     if not (is_success and target.has_passed_waves):
         return is_success or step.state in UNSUCCESSFUL_PHASES
     lead = history.site or history.owner
-    run = DomainRun(lead, history.owner, history.subject).key_in(lead).read(assignments.state_view)
-    return run is None or run.target != target.id or not run.has_completed
+    domain_rollout = DomainRollout(lead, history.owner, history.subject).key_in(lead).read(assignments.state_view)
+    return domain_rollout is None or domain_rollout.target != target.id or not domain_rollout.has_completed
 
 
 class _StepTracker:
@@ -170,7 +169,7 @@ class _StepTracker:
                 set_time(time, now_ms)
                 self._is_changed = True
         start_ms = step.start_time.ToMilliseconds()
-        link = LINK_STATE.read(node.facts, node.domain, node.subject) or connectivity_pb2.LinkState()
+        link = LINK_STATE.read(node.state_view, node.domain, node.subject) or connectivity_pb2.LinkState()
         live_since_ms = link.since.ToMilliseconds() if link.mode in _CONNECTED_MODES else None
         if live_since_ms is not None:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
@@ -314,10 +313,10 @@ class _StepTracker:
         node, domains = self._node, self._list_command_domains(step)
         domain = node.domain if node.domain in domains or not domains else domains[0]
         target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
-        return get_delivery(node.facts, target)
+        return get_delivery(node.state_view, target)
 
     def _list_command_domains(self, step: Step) -> list[str]:
-        return [domain for domain, _ in iter_command_facts(self._node.facts, step.command_id)]
+        return [domain for domain, _ in iter_command_records(self._node.state_view, step.command_id)]
 
     def _observe_report(
         self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
@@ -415,13 +414,13 @@ class _StepTracker:
 
     def _awaits_permit(self, step: Step) -> bool:
         """Returns whether a soaking member of a redundancy group has not been sent an edit of the step's components."""
-        facts, domain = self._node.facts, self._node.domain
+        state_view, domain = self._node.state_view, self._node.domain
         node_id = self._node.subject.partition("/")[2]
         if step.state != StepPhase.SOAKING.value:
             return False
-        if find_group(facts, find_group_rule(facts, domain), domain, node_id) is None:
+        if find_group(state_view, find_group_rule(state_view, domain), domain, node_id) is None:
             return False
-        permitted_names = set(read_permit(facts, domain, node_id).components)
+        permitted_names = set(read_permit(state_view, domain, node_id).components)
         return permitted_names.isdisjoint(_get_component_names(step))
 
     def _has_effect(self, step: Step) -> bool:

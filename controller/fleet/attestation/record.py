@@ -93,7 +93,6 @@ def build_next_record(
         stored_record: The current record, if any.
         verdict: The result of the latest appraisal.
         policy: The effective attestation policy.
-        now_ms: The current time.
         verifier: The controller that performed the appraisal.
         trigger_ms: The time of the operator request that the statement answers, if any.
     """
@@ -256,7 +255,11 @@ def _fill_statement(entry: attestation_pb2.NodeAttestation, measurements: Measur
     entry.ClearField("node_time")
     if measurements.node_ms is not None:
         entry.node_time.FromMilliseconds(measurements.node_ms)
-    entry.scheme, entry.public_key, entry.run = (measurements.scheme, measurements.public_key, measurements.run)
+    entry.scheme, entry.public_key, entry.agent_instance_id = (
+        measurements.scheme,
+        measurements.public_key,
+        measurements.agent_instance_id,
+    )
 
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationVerdict) -> None:
@@ -325,7 +328,6 @@ def decide_attestation(
     Args:
         state_view: The replicated state.
         submission: The evidence to appraise.
-        now_ms: The current time.
         verifier: The controller that performs the appraisal.
         released_programs: The EFI programs that artifacts declare, for the boot rules.
     """

@@ -42,12 +42,12 @@ _AUDITED_FIELDS: Final = {
     "NodeAttestation": "state",
     "AgentKey": "key_id certificate",
     "ReconnectIncident": "kind resolve_time",
-    "CommandFact": "action nodes expire_time override_constraints",
+    "CommandRecord": "action nodes expire_time override_constraints",
     "DomainMove": "parent successor phase open_writers",
-    "RolloutMarks": "approval stops resumes retries",
+    "RolloutDecisionLog": "approval stops resumes retries",
     "RolloutApproval": "approver strategy",
     "RolloutStop": "abort reason domain revision",
-    "RolloutRun": "state released_waves",
+    "DomainRolloutRecord": "state released_waves",
     "JoinTokenRecord": "spec revoked use_count",
 }
 

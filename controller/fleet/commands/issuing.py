@@ -10,7 +10,7 @@ from controller.fleet.state_view import timestamp
 from federation.errors import InvalidWrite
 from federation.events.identifiers import is_valid_id
 from federation.writes.proposal import MAX_EVENT_BYTES
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 
 #: Maximum size of an action. Every target stores the action in its ledger, and may be behind a very slow link.
@@ -50,7 +50,7 @@ def derive_command_id(principal: str, request_id: str) -> str:
     return digest.hexdigest()[:ID_DIGITS]
 
 
-def build_command_facts(
+def build_command_records(
     request: command_pb2.IssueCommandRequest,
     command_id: str,
     nodes_by_domain: Mapping[str, tuple[str, ...]],
@@ -58,7 +58,7 @@ def build_command_facts(
     now_ms: int,
     traceparent: str = "",
     wait_ms: Mapping[str, int] | None = None,
-) -> dict[str, facts_pb2.CommandFact]:
+) -> dict[str, records_pb2.CommandRecord]:
     """Validates a request and builds one command record per target domain.
 
     Args:
@@ -78,8 +78,8 @@ def build_command_facts(
         if len(getattr(request, name).encode()) > MAX_REASON_BYTES:
             raise InvalidWrite(f"{name} is longer than {MAX_REASON_BYTES} bytes")
     target_count = sum(map(len, nodes_by_domain.values()))
-    facts = {
-        domain: facts_pb2.CommandFact(
+    records = {
+        domain: records_pb2.CommandRecord(
             command_id=command_id,
             action=request.action,
             semantics=request.semantics or command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE,
@@ -94,14 +94,14 @@ def build_command_facts(
         )
         for domain, nodes in nodes_by_domain.items()
     }
-    sizes = [fact.ByteSize() for fact in facts.values()]
+    sizes = [record.ByteSize() for record in records.values()]
     if max(sizes) > MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES or sum(sizes) > MAX_COMMAND_BYTES:
         raise InvalidWrite(
             f"command is too large: the action and target IDs total {sum(sizes)} bytes (limit "
             f"{MAX_COMMAND_BYTES} overall, {MAX_EVENT_BYTES - EVENT_OVERHEAD_BYTES} per domain); "
             "split the targets across several commands"
         )
-    return facts
+    return records
 
 
 def check_action(action: command_pb2.Action) -> None:

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import hashlib
-from functools import partial
 from typing import Final
 
 from controller.fleet.domain_rules import find_approval_domain, path_to
+from controller.fleet.revisions.decisions import RolloutId, Writer
 from controller.fleet.revisions.history import (
     PolicyHistory,
     Revision,
     histories_in,
     parse_generation,
-    read_policy_history,
     spec_digest,
     with_snapshot,
 )
 from controller.fleet.revisions.holds import Hold, read_fields
-from controller.fleet.revisions.marks import RolloutId, Writer
 from controller.fleet.state_view import StateView, committed_state, exists, timestamp
 from controller.fleet.supply.release_index import ReleaseIndex
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY, POLICY_REVISION
-from federation.writes.proposal import Proposal
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord
 from souverix.v1.policy_pb2 import PolicySpec
 
@@ -36,26 +33,6 @@ MAX_REVISIONS: Final = 100
 MAX_AUTHORS: Final = 64
 
 _MAX_UINT64: Final = 2**64 - 1
-
-
-def write_policy(
-    proposal: Proposal, owner: str, policy: str, spec: PolicySpec | None, *, principal: str, unconfirmed: bool = False
-) -> str:
-    """Creates, replaces or deletes a policy without validation, and returns its latest revision ID.
-
-    Args:
-        proposal: The commit being drafted.
-        owner: The policy's domain.
-        policy: The policy ID.
-        spec: The new spec, or None to delete the policy.
-        principal: The author of the edit.
-        unconfirmed: Whether the write is made under autonomy, without the master-of-record.
-    """
-    write = partial(proposal.write, principal=principal, unconfirmed=unconfirmed)
-    history, now_ms = read_policy_history(proposal, owner, policy), proposal.wall_ms
-    revision = draft_revision(proposal, write, history, spec, author=principal, now_ms=now_ms)
-    draft_spec(proposal, write, history, spec, now_ms)
-    return revision
 
 
 def draft_spec(
@@ -88,7 +65,6 @@ def draft_revision(
         history: The policy's history before the edit.
         spec: The new spec, or None for a deletion.
         author: The principal that made the edit.
-        now_ms: The current time, in milliseconds since the epoch.
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """
@@ -226,7 +202,7 @@ def _is_upstream_of(state_view: StateView, domain: str) -> bool:
 def _is_reviewed(history: PolicyHistory) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
     latest = history.latest
-    is_settled = latest is None or latest.is_stable or latest.marks.approval is not None
+    is_settled = latest is None or latest.is_stable or latest.decisions.approval is not None
     return is_settled and not history.awaits_approval
 
 

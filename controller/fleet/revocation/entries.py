@@ -24,7 +24,7 @@ from controller.fleet.revocation.targets import (
 from controller.fleet.state_view import StateView, get_effective_ms
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
-from federation.events.aspects import ADMISSION, REVOCATION
+from federation.events.aspects import REVOCATION, TIMESTAMP_CAP
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -93,7 +93,7 @@ def _issued_before_s(state_view: StateView, key: Key, write: Write) -> int:
     """
     before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
     effective_time_ms = get_effective_ms(state_view, key, write)
-    if effective_time_ms == hlc_to_ms(write.stamp):
+    if effective_time_ms == hlc_to_ms(write.hlc):
         return before_s
     return min(before_s, (effective_time_ms + MAX_AHEAD_MS) // 1000)
 
@@ -124,7 +124,7 @@ class Revocations:
         """Updates the index after a commit."""
         if not self._is_loaded:
             return
-        if applied.select_keys(ADMISSION):
+        if applied.select_keys(TIMESTAMP_CAP):
             self._is_loaded = False  # The effective times of revocations may have changed.
             return
         for key in applied.select_keys(REVOCATION):

@@ -13,10 +13,10 @@ from typing import NamedTuple
 from controller.fleet.state_view import arrived_ms
 from controller.fleet.twin.hops import Hop, get_link_key, hops_between, recorded_link
 from controller.fleet.twin.progress import is_revoked
-from federation.events.aspects import ADMISSION, PEER_LINK, STREAM_SEALED
+from federation.events.aspects import PEER_LINK, STREAM_REVOKED, TIMESTAMP_CAP
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 
 
 class Route(NamedTuple):
@@ -61,7 +61,7 @@ class Routes(dict[str, Route]):
     def on_commit(self, applied: AppliedCommit, time_ms: int) -> None:
         """Drops the entries that a commit made at `time_ms` can have changed."""
         self._last_commit_ms = max(self._last_commit_ms, time_ms)
-        if applied.authority_changed or applied.select_keys(ADMISSION, STREAM_SEALED):
+        if applied.authority_changed or applied.select_keys(TIMESTAMP_CAP, STREAM_REVOKED):
             self.clear()
             self._last_writes.clear()
         for key in applied.select_keys(PEER_LINK):
@@ -87,7 +87,7 @@ class Routes(dict[str, Route]):
         for hop in hops[1:]:
             key = get_link_key(hop)
             write = state.winner(key)
-            if write is None or recorded_link(state, hop).state != facts_pb2.PEER_LINK_STATE_UP:
+            if write is None or recorded_link(state, hop).state != records_pb2.PEER_LINK_STATE_UP:
                 return None
             since_ms = max(since_ms, arrived_ms(state, key, write) or 0)
         return since_ms

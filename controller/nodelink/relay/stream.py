@@ -30,7 +30,7 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 MAX_BATCH_FRAMES = 1000
 
 
-#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a batch or deposit.
+#: Maximum size of a reassembled relay message. Fits the largest agent frame, wrapped in a live or buffered batch.
 MAX_MESSAGE_BYTES = 2 * MAX_FRAME_BYTES
 
 #: Approximate size of a signed challenge, including its certificates.
@@ -42,9 +42,9 @@ HEARTBEATS_LATE_S = 1.0
 #: Outbox capacity. When the outbox is full, frames queue in the per-node links, which have their own limits.
 MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
 
-#: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and deposit acknowledgements
-#: for the largest relay. A healthy relay times out long before that. On overflow the stream is closed. Nothing is lost,
-#: because the relay resends its buffered reports.
+#: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and buffered batch
+#: acknowledgements for the largest relay. A healthy relay times out long before that. On overflow the stream is closed.
+#: Nothing is lost, because the relay resends its buffered reports.
 MAX_QUEUED_RESPONSES = 1024
 
 #: Retry delay for a relay that read too slowly.
@@ -116,7 +116,7 @@ class RelayStream:
         self.source = hello.source
         self.heard_s = now_s
         self.flow: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
-        self.deposit_count = 0
+        self.upload_count = 0
         self.peer = peer
         self._link_manager = link_manager
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)
@@ -226,7 +226,7 @@ class RelayStream:
             self._outbox.drop(index)
             self._has_capacity.set()
             if stream.task is not None and not self._heartbeats.has_link(index):
-                # A session that is waiting for admission does not read its input, so cancel it. Defer the cancellation
+                # A session that is in the connect queue does not read its input, so cancel it. Defer the cancellation
                 # until the task has started, or its cleanup would not free the index.
                 asyncio.get_running_loop().call_soon(stream.task.cancel)
 
@@ -265,7 +265,7 @@ class RelayStream:
         while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._is_closed:
             self._has_capacity.clear()
             await self._has_capacity.wait()
-        if frame.response.sealed.certificates:
+        if frame.response.authenticated.certificates:
             self._challenges[frame.node] = frame
         else:
             self._challenges.pop(frame.node, None)

@@ -15,10 +15,10 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from controller.auth.client_identity import get_current_client
+from controller.content.blobs import BlobStoreError
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
 from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.state_view import NodePlacement
-from controller.nodelink.admission import ReconnectStage
 from controller.nodelink.agent_keys import (
     draft_pin,
     draft_trust_chain,
@@ -27,6 +27,7 @@ from controller.nodelink.agent_keys import (
     is_trust_chain_recorded,
     pinned_key,
 )
+from controller.nodelink.connect_queue import ReconnectStage
 from controller.nodelink.handshake import ConnectionRejected, check_hello, count_backlog, next_frame
 from controller.nodelink.incidents import is_backlog_rejected
 from controller.nodelink.link import (
@@ -40,13 +41,12 @@ from controller.nodelink.link import (
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.report_events import NodeMoved, last_report_sequence
 from controller.nodelink.reports import LinkProtocolError
+from controller.nodelink.session.frame_authenticator import FrameAuthenticator
 from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.scheduled_connections import answer_leave_request, connect_interval_s
-from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrameVerifier
 from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
-from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
@@ -55,7 +55,7 @@ from souverix.tasks import spawn
 from souverix.transport.flow import build_resumption
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
-from souverix.trust.succession import truncate_installed_trust
+from souverix.trust.root_ca_rotation import truncate_installed_trust
 
 _log = logging.getLogger(__name__)
 
@@ -120,7 +120,7 @@ class AgentSession:
         self._session = NodeSession(secrets.token_bytes(TOKEN_BYTES))
         self._reconnect: Reconnect | None = None
         #: Authenticates outgoing frames. None without TLS.
-        self._sealer: Sealer | None = None
+        self._authenticator: FrameAuthenticator | None = None
         #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
         self._signed_frames: SignedFrameVerifier | None = None
         #: The time between sending the challenge and receiving the proof.
@@ -137,14 +137,14 @@ class AgentSession:
             identification = Identification(self._link_manager, journal, hello, self._peer, self._relay)
             async with _while_leading(journal):
                 placement = await identification.check_hello()
-            await identification.wait_for_admission(placement)
+            await identification.wait_in_connect_queue(placement)
             identification.check_unchanged(placement)
             nonce = secrets.token_bytes(NONCE_BYTES)
             challenged_s = idle_clock_s()
             yield self._build_challenge(hello, placement, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
-            async with self._link_manager.admission.slots.acquire(ReconnectStage.PROOF), _while_leading(journal):
+            async with self._link_manager.connect_queue.slots.acquire(ReconnectStage.PROOF), _while_leading(journal):
                 identification.check_unchanged(placement)
                 await identification.verify_proof(placement, nonce, proof)
                 reconnect = await self._open_link(identification, placement)
@@ -159,7 +159,7 @@ class AgentSession:
         self._reader = spawn(self._serve(reconnect), on_failure=None)
         try:
             async for frame in reconnect.link.frames():
-                yield frame if self._sealer is None else self._sealer.seal(frame)
+                yield frame if self._authenticator is None else self._authenticator.authenticate(frame)
         finally:
             self.close()
 
@@ -194,8 +194,8 @@ class AgentSession:
         frame.fence.CopyFrom(self._link_manager.fence(placement.epoch))
         frame.fence.signature = self._link_manager.fence_guard.sign(frame.fence)
         if self._link_manager.authenticator is not None and hello.exchange_key:
-            self._sealer = Sealer(self._link_manager.authenticator.credentials.current, hello, frame)
-            frame = self._sealer.challenge
+            self._authenticator = FrameAuthenticator(self._link_manager.authenticator.credentials.current, hello, frame)
+            frame = self._authenticator.challenge
         self._session.transition(SessionTrigger.CAPACITY_FREE)
         return frame
 
@@ -263,7 +263,7 @@ class AgentSession:
             hello.node,
             placement.domain,
             hello.source,
-            hello.run,
+            hello.agent_instance_id,
             self._session,
             link_manager.fence(placement.epoch),
             now_s,
@@ -285,7 +285,7 @@ class AgentSession:
         link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
         link.flow.start(hello.resumption.held)
         link.record_agent_state(hello)
-        link.installed_trust = installed_trust if self._sealer is not None else None
+        link.installed_trust = installed_trust if self._authenticator is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
         reconnect = self._reconnect = Reconnect(link_manager, link, last_committed, journal, hello.public_key)

@@ -13,7 +13,7 @@ import time
 
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.nodelink.admission import ReconnectStage
+from controller.nodelink.connect_queue import ReconnectStage
 from controller.nodelink.incidents import find_open_incident
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
@@ -99,7 +99,7 @@ class Reconnect:
                 staging.verify_final_signature(chunk, self.link.session.token, self._is_signed)
                 result.set_result(chunk.remaining_reports)
         except BacklogViolation as violation:
-            self._evidence = build_backlog_evidence(progress, chunk, self._public_key, self.link.run)
+            self._evidence = build_backlog_evidence(progress, chunk, self._public_key, self.link.agent_instance_id)
             result.set_result(violation)
 
     async def commit_reports(self) -> None:
@@ -155,7 +155,7 @@ class Reconnect:
             self._transition(SessionTrigger.END_VERIFIED)
             self._staged_backlog = None
             self._remaining_reports = result
-            async with link_manager.admission.slots.acquire(ReconnectStage.REPLAY):
+            async with link_manager.connect_queue.slots.acquire(ReconnectStage.REPLAY):
                 await self.intake.replay(staged_backlog.reports)
             if result:
                 self._transition(SessionTrigger.MORE_BACKLOG)

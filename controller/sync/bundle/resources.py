@@ -10,14 +10,14 @@ from controller.fleet.audit.entries import UNAUDITED_ASPECTS
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.revisions.history import HISTORY_COLLECTIONS, get_policy_for_key
 from controller.fleet.revisions.sites import find_site
+from controller.fleet.rollouts.domain_rollouts import RECORD_COLLECTIONS
 from controller.fleet.rollouts.jobs import job_for_key
-from controller.fleet.rollouts.runs import RUN_COLLECTIONS
 from federation.events.aspects import EXISTENCE
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Key, Lane
 from federation.rules.authority import AuthorityTable
 from federation.state.state import FederationState
-from federation.writes.run_verification import try_decode_run
+from federation.writes.batch_verification import try_decode_batch
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 
@@ -89,28 +89,28 @@ def find_relinked(before: FederationState, after: FederationState, domain: str) 
     return {
         Resource(owner, subject)
         for owner in owners
-        for collection in RUN_COLLECTIONS
+        for collection in RECORD_COLLECTIONS
         for subject in after.iter_subjects(owner, collection)
     }
 
 
 class ExportedResources:
-    """Collects the resources of the `KINDS` that the runs of an export change."""
+    """Collects the resources of the `KINDS` that the rollout records of an export change."""
 
     def __init__(self) -> None:
         self._names: defaultdict[str, set[str]] = defaultdict(set)
         self._decoder = EventDecoder()
 
-    def add(self, run: event_pb2.Run) -> None:
-        """Adds the resources that a run changes."""
-        stream = stream_from_message(run.stream)
+    def add(self, batch: event_pb2.EventBatch) -> None:
+        """Adds the resources that a batch changes."""
+        stream = stream_from_message(batch.stream)
         if stream.lane not in (Lane.CONTROL, Lane.STATE):
             return
-        # Most runs contain only node reports, and searching them is much faster than decoding them.
-        data = run.SerializeToString()
+        # Most batches contain only node reports, and searching them is much faster than decoding them.
+        data = batch.SerializeToString()
         if not any(prefix in data for prefix in _SUBJECT_PREFIXES):
             return
-        for write in filter(None, try_decode_run(stream, run, run.events[:], self._decoder) or ()):
+        for write in filter(None, try_decode_batch(stream, batch, batch.events[:], self._decoder) or ()):
             resource = find_resource(stream.domain, write.subject)
             if resource.collection in KINDS and write.aspect not in UNAUDITED_ASPECTS:
                 self._names[resource.collection].add(resource.name)

@@ -46,7 +46,7 @@ from souverix.trust.errors import FilesUnusable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
 from souverix.trust.renewal import tpm_claim_digest, tpm_claim_message
-from souverix.trust.succession import write_credentials
+from souverix.trust.root_ca_rotation import write_credentials
 
 T = TypeVar("T")
 
@@ -67,8 +67,8 @@ class TpmEnrollment:
     token: str = ""
     #: Signs with the agent key. None if the node has no agent key.
     sign_as_agent: Sign | None = None
-    #: The requesting agent's run ID. Empty if the request comes from a CLI command.
-    run: str = ""
+    #: The requesting agent's instance ID. Empty if the request comes from a CLI command.
+    agent_instance_id: str = ""
 
     @property
     def pending_file(self) -> Path:
@@ -126,7 +126,7 @@ class TpmEnrollment:
             node=node,
             token=self.token,
             certificate=to_der(file_credentials.leaf) if file_credentials else b"",
-            run=self.run,
+            agent_instance_id=self.agent_instance_id,
         ).SerializeToString()
         start_request = join_pb2.BeginTpmEnrollmentRequest(claim=claim)
         challenge = await call_join_method(controller.route, stub.BeginTpmEnrollment, start_request)

@@ -20,12 +20,12 @@ from urllib.parse import quote
 
 import rfc8785
 
+from souverix.files import sync_directory
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.tmpfs import tmpfs_subdirectory
 from souverix.settings.declaration import from_table
 from souverix.settings.escaping import escape_for_env_file, escape_for_shell
 from souverix.trust import secret_values
-from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""A child controller for hostile-input tests. It has a real key, makes real runs, and sends any frames that a test
+"""A child controller for hostile-input tests. It has a real key, makes real batches, and sends any frames that a test
 wants.
 """
 
@@ -15,7 +15,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.codec import ASPECTS
 from federation.sync.handshake import VERSIONS
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import MemoryController
 from tests.sync_frames import Unpacker
@@ -85,40 +85,42 @@ class HostileChild:
         self.send(have_positions=sync_pb2.HavePositions(last=True))
         self.wait_for("have_positions")
 
-    def send_runs(self, *runs: event_pb2.Run) -> None:
-        """Sends runs in one frame."""
-        self.send(runs=sync_pb2.Runs(runs=runs))
+    def send_batches(self, *batches: event_pb2.EventBatch) -> None:
+        """Sends batches in one frame."""
+        self.send(batches=sync_pb2.EventBatches(batches=batches))
 
 
 class Forger:
-    """Makes runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
+    """Makes batches with a controller's real key. Each batch creates a policy, and continues the stream of the last
+    one.
+    """
 
     def __init__(self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1") -> None:
         self._memory = MemoryController(controller, domain, key, incarnation)
         self._memory.signer = key
         self._memory.now_ms = time.time_ns() // 1_000_000
 
-    def run(self, domain: str, policy: str, **claims: Any) -> event_pb2.Run:
-        """Returns the controller's next run in a domain's control lane."""
+    def build_batch(self, domain: str, policy: str, **claims: Any) -> event_pb2.EventBatch:
+        """Returns the controller's next batch in a domain's control lane."""
         subject = f"policies/{policy}"
         spec = policy_pb2.PolicySpec(version="forged")
 
         def decide(proposal: Proposal) -> None:
-            for aspect, body in (("existence", facts_pb2.Existence(exists=True)), ("policy", spec)):
+            for aspect, body in (("existence", records_pb2.Existence(exists=True)), ("policy", spec)):
                 proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims)
 
         self._memory.submit(decide)
-        return _copy(self._memory.commits[-1].runs[0])
+        return _copy(self._memory.commits[-1].batches[0])
 
 
-def changed(run: event_pb2.Run, change: Callable[[event_pb2.Run], None]) -> event_pb2.Run:
-    """Returns a copy of a run with a fault in it."""
-    copy = _copy(run)
+def changed(batch: event_pb2.EventBatch, change: Callable[[event_pb2.EventBatch], None]) -> event_pb2.EventBatch:
+    """Returns a copy of a batch with a fault in it."""
+    copy = _copy(batch)
     change(copy)
     return copy
 
 
-def _copy(run: event_pb2.Run) -> event_pb2.Run:
-    copy = event_pb2.Run()
-    copy.CopyFrom(run)
+def _copy(batch: event_pb2.EventBatch) -> event_pb2.EventBatch:
+    copy = event_pb2.EventBatch()
+    copy.CopyFrom(batch)
     return copy

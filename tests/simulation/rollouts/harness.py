@@ -70,7 +70,7 @@ class Rollouts:
         """Whether a restore or a revocation may have removed committed events."""
         history = self.fleet.history
         # A controller can crash before it acknowledges a revocation, so the figures may not include it.
-        return history.figures.restores > 0 or any(key.aspect == "stream_sealed" for key in history.by_key)
+        return history.figures.restores > 0 or any(key.aspect == "stream_revoked" for key in history.by_key)
 
     def replica(self, domain: str = ROOT) -> Replica:
         """Returns the leader of a domain's controller, which must have one."""
@@ -78,9 +78,9 @@ class Rollouts:
         assert leader is not None
         return leader
 
-    def declaration(self, facts: StateView, domain: str, node: Node) -> Declaration:
+    def declaration(self, state_view: StateView, domain: str, node: Node) -> Declaration:
         """Returns a node's path, tags and override."""
-        return Declaration.read(facts, get_authority_table(facts).get_path(domain) or (domain,), node.subject)
+        return Declaration.read(state_view, get_authority_table(state_view).get_path(domain) or (domain,), node.subject)
 
     def pins(self, node: AssignedNode) -> dict[Policy, str]:
         """Returns the ID of each revision that a node holds."""

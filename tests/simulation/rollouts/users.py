@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.status import build_rollout_message
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
-from controller.fleet.revisions.edits import write_policy
+from controller.fleet.revisions.decisions import RolloutId, draft_local_resume, draft_resume, read_local_decisions
 from controller.fleet.revisions.history import read_policy_history
-from controller.fleet.revisions.marks import RolloutId, draft_local_resume, draft_resume, read_local_marks
 from controller.fleet.rollouts.controls import draft_policy_action, draft_user_stop
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.jobs import read_job
 from controller.fleet.rollouts.local_control import draft_local_action
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import exists, timestamp
 from controller.fleet.twin.node import find_node
 from controller.replica.node_rules import draft_node
@@ -27,7 +26,7 @@ from federation.events.aspects import ARTIFACT, AUTHORITY, DESIRED_STATE, DOMAIN
 from federation.rules.authority import WriteRoute
 from federation.writes.proposal import Proposal
 from souverix.client.rollouts import prune_blockers
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, authority_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.simulation.rollouts.model import (
     CANARY,
@@ -45,6 +44,7 @@ from tests.simulation.rollouts.model import (
     spec_of,
 )
 from tests.simulation.rollouts.nodes import Node
+from tools.lab.policies import write_policy
 
 if TYPE_CHECKING:
     from tests.simulation.rollouts.harness import Rollouts
@@ -156,10 +156,12 @@ class Users:
         request = rollout_pb2.ControlRolloutRequest(action=f"ROLLOUT_ACTION_{action.upper()}")
 
         def write(context: WriteContext) -> None:
-            proposal, run = context.proposal, DomainRun(domain, policy.owner, policy.subject)
+            proposal, domain_rollout = context.proposal, DomainRollout(domain, policy.owner, policy.subject)
             history = read_policy_history(proposal, *policy, domain)
             with suppress(WrongState):
-                revision = draft_local_action(proposal, context.write, run, history, request, AUTHOR, proposal.wall_ms)
+                revision = draft_local_action(
+                    proposal, context.write, domain_rollout, history, request, AUTHOR, proposal.wall_ms
+                )
                 self._world.trace(f"{action} {policy.name} {revision} in {domain}")
 
         self._submit(domain, write)
@@ -171,11 +173,11 @@ class Users:
             proposal = context.proposal
             jobs = (job.rollout for name in self.jobs if (job := read_job(proposal, name)))
             for rollout in (*(RolloutId(*policy, "") for policy in self._rollouts.edits), *jobs):
-                stops = read_local_marks(proposal, rollout, domain).stops
+                stops = read_local_decisions(proposal, rollout, domain).stops
                 if any(stop.domain == domain for stop in stops):
                     self._world.trace(f"{domain} resumes {rollout.name}")
-                    key, marks = draft_local_resume(proposal, rollout, domain)
-                    context.write(*key, marks)
+                    key, decisions = draft_local_resume(proposal, rollout, domain)
+                    context.write(*key, decisions)
 
         self._submit(domain, write)
 
@@ -190,7 +192,7 @@ class Users:
                     digest=f"sha256:{index:064}",
                     irreversible_reason="new schema",
                 )
-                context.write(ROOT, f"artifacts/{name}", EXISTENCE, facts_pb2.Existence(exists=True))
+                context.write(ROOT, f"artifacts/{name}", EXISTENCE, records_pb2.Existence(exists=True))
                 context.write(ROOT, f"artifacts/{name}", ARTIFACT, spec)
 
         self._submit(ROOT, write)
@@ -331,7 +333,7 @@ class Users:
 
         def write(context: WriteContext) -> None:
             if not exists(context.proposal, domain, subject):
-                existence = facts_pb2.Existence(exists=True, time=timestamp(context.proposal.wall_ms))
+                existence = records_pb2.Existence(exists=True, time=timestamp(context.proposal.wall_ms))
                 context.write(domain, subject, EXISTENCE, existence)
                 context.write(domain, subject, JOB, spec)
 
@@ -342,8 +344,8 @@ class Users:
 
         def write(context: WriteContext) -> None:
             if job := read_job(context.proposal, name):
-                key, marks = draft_resume(context.proposal, job.rollout, retry=True)
-                context.write(*key, marks)
+                key, decisions = draft_resume(context.proposal, job.rollout, retry=True)
+                context.write(*key, decisions)
 
         self.retried_jobs.add(name)
         self._submit(name.split("/")[1], write)

@@ -24,7 +24,7 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import get_genesis_key, is_genesis_pending, write_genesis_step
 from federation.writes.stream_revocation import build_key_grant, build_revocation, decide_revocation
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items
@@ -233,12 +233,12 @@ class _Story:
     def _create_node(self, proposal: Proposal) -> None:
         domain = self._victim.domain
         write = partial(proposal.write, domain, MOVED_NODE, principal=PRINCIPAL)
-        write(aspects.EXISTENCE, facts_pb2.Existence(exists=True))
-        write(aspects.PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1))
+        write(aspects.EXISTENCE, records_pb2.Existence(exists=True))
+        write(aspects.PLACEMENT, records_pb2.Placement(domain=domain, epoch=1))
         move_node(proposal, MOVED_NODE, domain, self._node_home, principal=PRINCIPAL)
 
     def _is_revoked(self, state: FederationState) -> bool:
-        key = Key(self._victim.domain, f"controllers/{self._victim.name}", aspects.STREAM_SEALED)
+        key = Key(self._victim.domain, f"controllers/{self._victim.name}", aspects.STREAM_REVOKED)
         return bool(state.siblings(key))
 
     def _revoke(self, proposal: Proposal) -> None:
@@ -261,7 +261,7 @@ class _Story:
                 for at in self._list_path(author)
                 for commit in (*at.log.commits, *at.log.complete)
             )
-        proposal.write(domain, f"controllers/{name}", aspects.STREAM_SEALED, revocation, principal=PRINCIPAL)
+        proposal.write(domain, f"controllers/{name}", aspects.STREAM_REVOKED, revocation, principal=PRINCIPAL)
 
     def _admit_replacement(self, proposal: Proposal) -> None:
         name, domain, key = self._victim.name, self._victim.domain, self._new_key.public_key
@@ -291,7 +291,7 @@ class _Story:
         while is_genesis_pending(replica.state, genesis):
             write_genesis_step(proposal := replica.proposal(), genesis)
             replica.commit_now(proposal)
-        revocation = aspects.STREAM_SEALED.require(replica.state, root.domain, f"controllers/{root.name}")
+        revocation = aspects.STREAM_REVOKED.require(replica.state, root.domain, f"controllers/{root.name}")
         self._record.kept[revocation.reason] = set()
         replica.crash()
 

@@ -26,8 +26,8 @@ from federation.events.identifiers import Aspect, Key
 from federation.rules.restrictions import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
-from souverix.internal.v1 import facts_pb2
+from federation.writes.receive import ReceiveResult
+from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
@@ -272,12 +272,12 @@ class Controller:
         """Registers a node."""
 
         def decide(proposal: Proposal) -> None:
-            facts: dict[Aspect, Any] = {
-                EXISTENCE: facts_pb2.Existence(exists=True),
-                PLACEMENT: facts_pb2.Placement(domain=domain, epoch=epoch),
+            records: dict[Aspect, Any] = {
+                EXISTENCE: records_pb2.Existence(exists=True),
+                PLACEMENT: records_pb2.Placement(domain=domain, epoch=epoch),
                 NODE_SPEC: node_pb2.NodeSpec(),
             }
-            for aspect, body in facts.items():
+            for aspect, body in records.items():
                 proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")
 
         await self.submit(decide)
@@ -315,23 +315,23 @@ class Controller:
         """Declares which of its `certificates` is the certificate authority of a domain."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
-        fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[known])
-        await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), fact, "user:test")
+        record = records_pb2.CertificateAuthority(domain=domain, certificates=[known])
+        await self.write(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY), record, "user:test")
 
     async def receive_from(self, other: Controller) -> None:
-        """Receives all missing runs of the other controller's log, as in a sync session."""
+        """Receives all missing batches of the other controller's log, as in a sync session."""
         offset = 0
         while commits := await other.replica.read_commits(offset, 1 << 20):
             for commit in commits:
-                for run in commit.runs:
-                    receipt = await self.submit(lambda p, run=run: p.receive(other.name, run))  # type: ignore[misc]
-                    assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
+                for batch in commit.batches:
+                    receipt = await self.submit(lambda p, batch=batch: p.receive(other.name, batch))  # type: ignore[misc]
+                    assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), receipt
             offset += len(commits)
 
     # Its state.
 
     def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
-        """Returns the value of a fact, or None."""
+        """Returns the value of a record, or None."""
         winner = self.state.winner(Key(domain, subject, aspect))
         return winner.body() if winner is not None else None
 

@@ -7,7 +7,7 @@ import pytest
 from controller.fleet import recovery
 from controller.pki.signing import Ed25519Signer
 from federation.errors import SigningKeyNotActive
-from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_SEALED
+from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_REVOKED
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
@@ -15,13 +15,13 @@ from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.pending_records import find_pending_timestamp_caps
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.stream_revocation import decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.revoked_tree import ZONE, Tree
 
 
 def scope_of(at: MemoryController, role: PeerRole, peer: MemoryController) -> LinkScope:
@@ -42,12 +42,12 @@ def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(
     end, identity, signer = len(region.commits), region.identity, region.signer
     replace_region_key(tree)
     region.write_policy(ZONE, "v1")
-    [run] = region.commits[-1].runs
+    [batch] = region.commits[-1].batches
     region.set_back(end)
     region.identity, region.signer = identity, signer
 
-    assert region.submit(lambda p: p.receive(tree.zone.name, run)) is Receipt.KEY_AWAITED
-    region.go_on_after(run.stream.incarnation)
+    assert region.submit(lambda p: p.receive(tree.zone.name, batch)) is ReceiveResult.KEY_AWAITED
+    region.go_on_after(batch.stream.incarnation)
     with pytest.raises(SigningKeyNotActive):
         region.write_policy(ZONE, "signed with the revoked key")
 
@@ -67,7 +67,7 @@ def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_o
     zone.write_policy(ZONE, "v1")
     stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
     deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_recovering=True)
-    region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, deferred, principal="x"))
+    region.submit(lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_REVOKED, deferred, principal="x"))
     tracker = DivergenceTracker(scope_of(region, PeerRole.CHILD, zone))
     tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))
     assert not tracker.needs_new_comparison(tree_changed=True)
@@ -81,7 +81,7 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     root, region, zone = tree.root, tree.region, tree.zone
     stream, end = StreamId(ZONE, zone.identity.origin, Lane.CONTROL), len(zone.commits)
     zone.write_policy(ZONE, "upstream version")
-    [run] = zone.commits[-1].runs
+    [batch] = zone.commits[-1].batches
     root.receive_from(zone)
     zone.set_back(end)
     zone.write_policy(ZONE, "other version")
@@ -89,11 +89,11 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     detector = BundleForkDetector(scope_of(region, PeerRole.PARENT, root), region.identity.incarnation)
 
     read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
-    read_on(detector.add_run(run), region.read)
+    read_on(detector.add_batch(batch), region.read)
 
     search = detector.compare()
-    assert read_on(search, region.read) == run
-    assert read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
+    assert read_on(search, region.read) == batch
+    assert read_on(search, region.read, 0).local_truncations[stream].sequence == batch.first_sequence - 1
 
 
 def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
@@ -102,15 +102,15 @@ def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
     root.receive_from(region)
     record = plan_transfer(region.state, region.name, ZONE, region.name, force=True, reason="drill")
     region.submit(lambda p: p.write(*authority_key(ZONE), record, principal="x"))
-    transfer = region.commits[-1].runs
+    transfer = region.commits[-1].batches
     zone.receive_from(region)
     old = root.submit(lambda p: p.write(*key, body, principal="x"))
     new = zone.submit(lambda p: p.write(*key, body, principal="x"))
-    root.receive(region.name, zone.commits[-1].runs[0])
+    root.receive(region.name, zone.commits[-1].batches[0])
     assert (len(root.state.siblings(key)), root.state.winner(key)) == (2, old)
 
     offset = root.state.next_offset
-    applied = root.state.apply(offset, event_pb2.Commit(offset=offset, runs=transfer, clock=root.state.clock))
+    applied = root.state.apply(offset, event_pb2.Commit(offset=offset, batches=transfer, clock=root.state.clock))
 
     assert root.state.winner(key) == new
     assert key in applied.keys
@@ -120,7 +120,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
     root = tree.root
     root.write_policy(ROOT, "v1")
     [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
-    stream, future = (StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(stamp=write.stamp + (1 << 40)))
+    stream, future = (StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(hlc=write.hlc + (1 << 40)))
     root.go_on_after("1")
 
     root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))

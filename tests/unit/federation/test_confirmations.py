@@ -11,7 +11,7 @@ from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
 from federation.writes.pending_records import pending_confirmations
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
@@ -64,19 +64,19 @@ def test_confirmation_can_arrive_before_the_write(pair: tuple[MemoryController, 
     root.write_policy(ZONE, "in its place", unconfirmed=True)
     zone.receive_from(root)
     confirm(zone)
-    runs = [run for commit in zone.commits for run in commit.runs]
+    batches = [batch for commit in zone.commits for batch in commit.batches]
     other = MemoryController("other-control", "other", root.root_signer)
-    own = [run for run in runs if run.stream.controller == zone.name]
-    for run in itertools.chain((r for r in runs if r not in own and r.stream.domain != ZONE), own):
-        other.receive(root.name, run)
-    for run in (r for r in runs if r not in own and r.stream.domain == ZONE):
-        other.receive(root.name, run)
+    own = [batch for batch in batches if batch.stream.controller == zone.name]
+    for batch in itertools.chain((r for r in batches if r not in own and r.stream.domain != ZONE), own):
+        other.receive(root.name, batch)
+    for batch in (r for r in batches if r not in own and r.stream.domain == ZONE):
+        other.receive(root.name, batch)
     assert not is_marked(other)
     assert not other.state.confirmations.unconfirmed
 
 
 def test_confirmation_for_an_invalid_lane_is_ignored(pair: tuple[MemoryController, MemoryController]) -> None:
     _, zone = pair
-    body = facts_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
+    body = records_pb2.Confirmation(controller="x", incarnation="1", lane=99, sequence=1)
     zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))
     assert not zone.state.confirmations.confirmed_sequences

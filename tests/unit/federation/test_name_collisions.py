@@ -7,15 +7,15 @@ from functools import partial
 import pytest
 
 from controller.features.attention.checks.names import check_collision
+from controller.features.rollouts.next_record import read_tree_view
 from controller.features.rollouts.rollout import read_rollout
-from controller.features.rollouts.run import read_tree_view
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import NodePlacement, find_node_placement
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.name_collisions import find_domains_with_collision, is_blocked_by_collision, is_declined
-from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
+from federation.sync.bundles import BatchStatus, BundleChecker, stream_positions
 from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -23,9 +23,9 @@ from federation.sync.settings import PeerRole
 from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import authority_key, plan_transfer
-from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -55,9 +55,9 @@ def sync(child: MemoryController, parent: MemoryController) -> None:
         assert side.session.debt(side.now_ms).events == 0
 
 
-def own_runs(controller: MemoryController) -> list[event_pb2.Run]:
-    runs = (run for commit in controller.commits for run in commit.runs)
-    return [run for run in runs if run.stream.controller == controller.name]
+def own_batches(controller: MemoryController) -> list[event_pb2.EventBatch]:
+    batches = (batch for commit in controller.commits for batch in commit.batches)
+    return [batch for batch in batches if batch.stream.controller == controller.name]
 
 
 def declare_staging(controller: MemoryController, parent: str = "") -> None:
@@ -68,7 +68,7 @@ def declare_staging(controller: MemoryController, parent: str = "") -> None:
 
 def place(controller: MemoryController, **placement: object) -> None:
     domain = controller.identity.domain
-    body = facts_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
+    body = records_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
     controller.submit(lambda p: p.write(domain, NODE, PLACEMENT, body, principal="user:a"))
 
 
@@ -98,7 +98,7 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
 ) -> None:
     def declare_and_transfer(proposal: Proposal) -> None:
         write = partial(proposal.write, principal="user:a")
-        write(ROOT, "jobs/r", EXISTENCE, facts_pb2.Existence(exists=True))
+        write(ROOT, "jobs/r", EXISTENCE, records_pb2.Existence(exists=True))
         write(ROOT, "jobs/r", JOB, JobSpec())
         for domain in ("a", "b"):
             record = plan_transfer(root.state, root.name, domain, root.name, force=True, reason="a test")
@@ -111,7 +111,7 @@ def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
     unseen = []
     for region in (a, b):
         sync(region, root)
-        rollout = read_rollout(region.state, DomainRun("staging", ROOT, "jobs/r"))
+        rollout = read_rollout(region.state, DomainRollout("staging", ROOT, "jobs/r"))
         unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_hidden_by_collision)
     assert unseen == [False, True]
 
@@ -133,8 +133,8 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
 def test_two_claims_are_not_decided_in_one_commit(root: MemoryController, a: MemoryController) -> None:
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
-    [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (Receipt.ACCEPTED, True)
+    [batch] = own_batches(a)
+    assert root.submit(lambda p: (receive_on_link(p, scope, batch), p.is_full)) == (ReceiveResult.ACCEPTED, True)
 
 
 def test_collision_is_recorded_although_its_first_proposal_was_discarded(
@@ -143,7 +143,7 @@ def test_collision_is_recorded_although_its_first_proposal_was_discarded(
     root.declare("staging", "b")
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
-    receive = partial(receive_on_link, scope=scope, run=own_runs(a)[0])
+    receive = partial(receive_on_link, scope=scope, batch=own_batches(a)[0])
     receive(Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms))
 
     root.submit(receive)
@@ -197,10 +197,10 @@ def test_bundle_is_imported_without_its_losing_claim(
     declare_staging(b)
     b.write_policy("b", "after")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, b.name, "b")
-    follower, runs = BundleChecker(scope), own_runs(b)
-    assert {follower.classify(run) for run in runs} == {RunStatus.DECLINED, RunStatus.NEW}
+    follower, batches = BundleChecker(scope), own_batches(b)
+    assert {follower.classify(batch) for batch in batches} == {BatchStatus.DECLINED, BatchStatus.NEW}
     assert follower.has_new_collision
-    root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
+    root.submit(lambda p: [receive_on_link(p, scope, batch) for batch in batches])
     assert versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
     assert all(each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted))
@@ -209,7 +209,7 @@ def test_bundle_is_imported_without_its_losing_claim(
 def test_key_for_an_upstream_controller_id_is_declined(root: MemoryController, b: MemoryController) -> None:
     b.declare("zone", "b")
     sync(b, root)
-    grant = facts_pb2.KeyGrant(
+    grant = records_pb2.KeyGrant(
         controller=root.name, domain="zone", key_id=b.signer.key_id, public_key=b.signer.public_key
     )
     b.submit(lambda p: p.write("zone", "controllers/x", KEY_GRANT, grant, principal="user:a"))
@@ -249,7 +249,7 @@ def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_sessi
 def test_pending_streams_of_one_child_do_not_block_other_children(
     root: MemoryController, a: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("federation.writes.receipt.MAX_BLOCKED_STREAMS", 1)
+    monkeypatch.setattr("federation.writes.receive.MAX_BLOCKED_STREAMS", 1)
     write_node(a, "nowhere")
     root.receive_from(a)
     b.write_policy("b", "first")
@@ -297,8 +297,8 @@ def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     for zone in (first, second):
         place(zone)
         sync(zone, b)
-    for run in (*own_runs(second), *own_runs(first)):
-        root.receive(b.name, run)
+    for batch in (*own_batches(second), *own_batches(first)):
+        root.receive(b.name, batch)
     assert find_node_placement(root.state, NODE) == NodePlacement("z2", 1)
     assert not find_pending_collisions(root.state, NODE)
     b.submit(lambda p: record_collisions(p, NODE))
@@ -311,9 +311,9 @@ def test_reordered_moves_are_not_a_collision(root: MemoryController, a: MemoryCo
     sync(b, root)
     b.declare("inner", "b")
     move(b, "b", "inner")
-    for run in own_runs(b):
-        if run.stream.domain == "inner":
-            root.receive(b.name, run)
+    for batch in own_batches(b):
+        if batch.stream.domain == "inner":
+            root.receive(b.name, batch)
     move(root, "inner", "a")
     assert not find_pending_collisions(root.state, NODE)
     sync(b, root)

@@ -11,7 +11,7 @@ from federation.events.identifiers import Key, Lane
 from federation.state.applied import AppliedCommit
 from federation.sync.outbox import SHARED_BYTES
 from federation.sync.pacing import BURST, has_only_reports
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2
 from tests.components import running_app
 from tests.federation_fixture import MemoryController
@@ -52,7 +52,7 @@ def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
         for _ in range(20):
             report(below, above)
         below.tick()
-    assert [len(run.events) for run in below.runs_sent()] == [20, 20, 20]
+    assert [len(batch.events) for batch in below.batches_sent()] == [20, 20, 20]
     below.tick()
     report(below, above)
     assert has_all(below, above)
@@ -83,11 +83,11 @@ def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledge
 ) -> None:
     below, _ = connected(region, root)
     below.sent.clear()
-    command = facts_pb2.CommandFact(command_id="c1")
+    command = records_pb2.CommandRecord(command_id="c1")
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
     write_node(region, DOMAIN, size=2 * SHARED_BYTES)
 
     below.carry_out(below.session.on_commit(below.now_ms, is_routine=is_routine))
 
-    assert below.kinds_sent() == ["runs"] * frames
-    assert [Lane(run.stream.lane) for run in below.runs_sent()] == [Lane.CONTROL, Lane.STATE]
+    assert below.kinds_sent() == ["batches"] * frames
+    assert [Lane(batch.stream.lane) for batch in below.batches_sent()] == [Lane.CONTROL, Lane.STATE]

@@ -24,7 +24,7 @@ from federation.writes.placement import (
     move_node,
 )
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -45,7 +45,7 @@ class Fleet:
         self.old.submit(create)
         self.root.receive_from(self.old)
 
-    def move(self) -> facts_pb2.Placement:
+    def move(self) -> records_pb2.Placement:
         return self.root.submit(lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice", request_id="move-1"))
 
 
@@ -63,8 +63,8 @@ class RegionalFleet(Fleet):
 
 def create(proposal: Proposal) -> None:
     for aspect, body in (
-        ("existence", facts_pb2.Existence(exists=True)),
-        ("placement", facts_pb2.Placement(domain=OLD, epoch=1)),
+        ("existence", records_pb2.Existence(exists=True)),
+        ("placement", records_pb2.Placement(domain=OLD, epoch=1)),
         ("node_spec", node_pb2.NodeSpec(display_name="one")),
         ("desired_state", node_pb2.DesiredState(components=app("v1"))),
     ):
@@ -124,7 +124,7 @@ def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context(
     assert after is not None
 
     assert after.body() == before.body()
-    assert (after.stamp, after.request_id, after.principal) == (before.stamp, before.request_id, before.principal)
+    assert (after.hlc, after.request_id, after.principal) == (before.hlc, before.request_id, before.principal)
     assert after.context == ()
     assert after.term == fleet.root.state.authority.get_term(NEW)
     moved_from = after.event().moved_from
@@ -152,7 +152,7 @@ def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(was_a
     for domain in (OLD, NEW):
         key = Key(domain, NODE, DESIRED_STATE)
         (write,) = root.state.siblings(key)
-        assert 0 <= hlc_to_ms(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
+        assert 0 <= hlc_to_ms(root.state.effective_hlc(key, write)) - true_ms <= MAX_AHEAD_MS
 
 
 def test_all_siblings_are_copied_and_stay_concurrent() -> None:
@@ -272,7 +272,7 @@ def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
 def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     fleet = RegionalFleet()
     fleet.move()
-    fleet.old.submit(lambda p: p.write(OLD, NODE, EXISTENCE, facts_pb2.Existence(exists=False), principal="user:bob"))
+    fleet.old.submit(lambda p: p.write(OLD, NODE, EXISTENCE, records_pb2.Existence(exists=False), principal="user:bob"))
     fleet.root.receive_from(fleet.old)
 
     fleet.root.submit(lambda p: copy_late_writes(p, NODE))
@@ -324,7 +324,7 @@ def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> N
 
 def place(controller: MemoryController, target: str, epoch: int, chain_id: str = "") -> None:
     """Overwrites the old domain's placement."""
-    claim = facts_pb2.Placement(domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW)
+    claim = records_pb2.Placement(domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW)
     controller.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:alice"))
 
 
@@ -409,7 +409,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     root, backup = fleet.root, len(fleet.root.commits)
     root.now_ms += 60_000  # The zone's writes appear to predate the move.
     fleet.move()
-    [departure] = (run for run in root.commits[-1].runs if run.stream.domain == OLD)
+    [departure] = (batch for batch in root.commits[-1].batches if batch.stream.domain == OLD)
     fleet.old.submit(lambda p: p.write(OLD, NODE, ACTUAL_STATE, node_pb2.ActualState(), principal=""))
     if is_reconfigured:
         set_version(fleet.old, "forged")
@@ -461,7 +461,7 @@ def test_a_late_write_with_an_inherited_claim_does_not_supersede_an_unseen_copy(
 @pytest.mark.parametrize("recovered", [(OLD,), (NEW,), (OLD, NEW)])
 def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...]) -> None:
     fleet = Fleet()
-    root, claim = fleet.root, facts_pb2.Placement(domain=OLD, epoch=LAST_EPOCH)
+    root, claim = fleet.root, records_pb2.Placement(domain=OLD, epoch=LAST_EPOCH)
     fleet.old.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:thief"))
     root.receive_from(fleet.old)
     fleet.move()
@@ -471,11 +471,11 @@ def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...
     backup = len(root.commits)
     root.now_ms += 1_000
     fleet.move()
-    runs = [run for run in root.commits[-1].runs if run.stream.domain in recovered]
+    batches = [batch for batch in root.commits[-1].batches if batch.stream.domain in recovered]
     root.set_back(backup)
     root.go_on_after("1")
-    for run in runs:
-        root.receive("a peer", run)
+    for batch in batches:
+        root.receive("a peer", batch)
 
     root.submit(lambda p: finish_partial_moves(p, NODE))
     root.submit(lambda p: repeat_lost_arrival(p, NODE))

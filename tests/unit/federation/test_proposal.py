@@ -6,12 +6,12 @@ from federation.errors import InvalidWrite
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
 from federation.events.causality import EMPTY_CONTEXT
-from federation.events.chain import MAX_OWN_RUN_BYTES
+from federation.events.chain import MAX_OWN_BATCH_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.writes.pending_records import find_pending_timestamp_caps
-from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.proposal import FULL_BATCHES, FULL_BYTES, MAX_EVENT_BYTES, Proposal
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -45,8 +45,8 @@ def policy(version: str = "v1") -> policy_pb2.PolicySpec:
     return policy_pb2.PolicySpec(version=version)
 
 
-def last_run(controller: MemoryController) -> event_pb2.Run:
-    return controller.commits[-1].runs[-1]
+def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
+    return controller.commits[-1].batches[-1]
 
 
 # Local writes.
@@ -97,9 +97,9 @@ def test_write_lists_the_siblings_that_it_resolves(root: MemoryController, regio
 
 
 def test_moved_event_keeps_its_timestamp_and_is_concurrent_with_unobserved_values(region: MemoryController) -> None:
-    first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY_CONTEXT)
-    second = region.write_policy("region-a", "v2", stamp=6, context=EMPTY_CONTEXT)
-    assert (first.stamp, second.stamp) == (5, 6)
+    first = region.write_policy("region-a", "v1", hlc=5, context=EMPTY_CONTEXT)
+    second = region.write_policy("region-a", "v2", hlc=6, context=EMPTY_CONTEXT)
+    assert (first.hlc, second.hlc) == (5, 6)
     assert set(region.state.siblings(POLICY)) == {first, second}
     assert second.resolves == ()
 
@@ -177,22 +177,22 @@ def test_drafts_left_after_reverting_form_a_valid_commit(root: MemoryController,
     assert (winner.body().version, winner.sequence) == ("v2", 2)
 
 
-def test_reverting_also_drops_received_and_rejected_runs(root: MemoryController, region: MemoryController) -> None:
+def test_reverting_also_drops_received_and_rejected_batches(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    good = last_run(region)
-    bad = event_pb2.Run()
+    good = last_batch(region)
+    bad = event_pb2.EventBatch()
     bad.CopyFrom(good)
-    bad.seal.chain_hash = bytes(32)
+    bad.signature.chain_hash = bytes(32)
     proposal = proposal_of(root)
     mark = proposal.mark()
-    assert proposal.receive("x", bad) is Receipt.QUARANTINED
-    assert proposal.receive("x", good) is Receipt.ACCEPTED
+    assert proposal.receive("x", bad) is ReceiveResult.QUARANTINED
+    assert proposal.receive("x", good) is ReceiveResult.ACCEPTED
 
     proposal.revert(mark)
 
     assert proposal.is_empty
     assert proposal.mark() == mark
-    assert proposal.receive("x", good) is Receipt.ACCEPTED
+    assert proposal.receive("x", good) is ReceiveResult.ACCEPTED
 
 
 def test_reverting_a_grant_lets_the_proposal_accept_more_writes(root: MemoryController) -> None:
@@ -216,12 +216,12 @@ def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryContr
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
 
 
-def test_proposal_is_full_after_many_small_received_runs(root: MemoryController, region: MemoryController) -> None:
+def test_proposal_is_full_after_many_small_received_batches(root: MemoryController, region: MemoryController) -> None:
     proposal = proposal_of(root)
-    for _ in range(FULL_RUNS):
+    for _ in range(FULL_BATCHES):
         assert not proposal.is_full
         region.submit(lambda draft: put(draft, POLICY, policy("x")))
-        assert proposal.receive(region.name, region.commits[-1].runs[0]) is Receipt.ACCEPTED
+        assert proposal.receive(region.name, region.commits[-1].batches[0]) is ReceiveResult.ACCEPTED
     assert proposal.is_full
     assert proposal.size < FULL_BYTES
 
@@ -234,11 +234,11 @@ def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(region
     assert len(built.data) <= proposal.size + 100
 
 
-def test_local_runs_are_split_to_fit_peer_limits(root: MemoryController, region: MemoryController) -> None:
+def test_local_batches_are_split_to_fit_peer_limits(root: MemoryController, region: MemoryController) -> None:
     region.submit(lambda p: [put(p, POLICY, policy("x" * 90_000)) for _ in range(7)])
-    runs = list(region.commits[-1].runs)
-    assert [len(run.events) for run in runs] == [2, 2, 2, 1]
-    assert all(sum(map(len, run.events)) <= MAX_OWN_RUN_BYTES for run in runs)
+    batches = list(region.commits[-1].batches)
+    assert [len(batch.events) for batch in batches] == [2, 2, 2, 1]
+    assert all(sum(map(len, batch.events)) <= MAX_OWN_BATCH_BYTES for batch in batches)
     root.receive_from(region)
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 7
     assert dict(region.replayed().table.items()) == dict(region.state.table.items())
@@ -251,8 +251,8 @@ def test_clock_follows_plausible_timestamps(root: MemoryController, region: Memo
     region.now_ms += MAX_AHEAD_MS
     seen = region.write_policy("region-a", "v1")
     root.receive_from(region)
-    assert root.clock.last >= seen.stamp
-    assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    assert root.clock.last >= seen.hlc
+    assert not [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
 
 
 def test_upstream_controller_caps_future_timestamps(root: MemoryController, region: MemoryController) -> None:
@@ -262,13 +262,13 @@ def test_upstream_controller_caps_future_timestamps(root: MemoryController, regi
 
     root.receive_from(region)
 
-    [key] = [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    [key] = [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
     winner = root.state.winner(key)
     assert winner is not None
     record = winner.body()
     assert key.domain == "region-a"
     assert (record.controller, record.first_sequence, record.last_sequence) == (region.name, 2, 2)
-    assert record.received_stamp <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
+    assert record.received_hlc <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
     assert root.clock.last <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
 
 
@@ -284,14 +284,14 @@ def test_timestamps_follow_the_connected_parents_clock_and_need_no_cap(
         region.commits.append(built.commit)
         assert built.commit.time_ms == region.now_ms
     root.receive_from(region)
-    assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
+    assert not [key for key, _ in root.state.table.items() if key.aspect == "timestamp_cap"]
 
 
 DAY_MS = 86_400_000
 
 
 def came_about(controller: MemoryController, latest_ms: int | None) -> int:
-    """How many admissions a controller owes and writes, when clocks show this."""
+    """How many timestamp caps a controller owes and writes, when clocks show this."""
 
     def write(proposal: Proposal) -> int:
         due = find_pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
@@ -330,7 +330,7 @@ def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(region: M
     region.now_ms -= DAY_MS
     region.clock = HybridClock(region.replayed().clock)
     after = region.write_policy("region-a", "right")
-    assert hlc_to_ms(after.stamp) <= region.now_ms + MAX_AHEAD_MS
+    assert hlc_to_ms(after.hlc) <= region.now_ms + MAX_AHEAD_MS
 
 
 def test_temporarily_slow_clock_does_not_demote_earlier_writes(region: MemoryController) -> None:
@@ -343,11 +343,11 @@ def test_temporarily_slow_clock_does_not_demote_earlier_writes(region: MemoryCon
     region.now_ms = true_ms + 1_000
     region.write_policy("region-a", "right again", subject="policies/other")
     assert came_about(region, region.now_ms) == 0
-    assert region.state.effective_stamp(POLICY, honest) == honest.stamp
+    assert region.state.effective_hlc(POLICY, honest) == honest.hlc
 
 
 def test_downstream_controller_does_not_cap_future_timestamps(root: MemoryController, region: MemoryController) -> None:
     root.now_ms += 60_000
     root.write_policy(ROOT, "ahead")
     region.receive_from(root)
-    assert not [key for key, _ in region.state.table.items() if key.aspect == "admission"]
+    assert not [key for key, _ in region.state.table.items() if key.aspect == "timestamp_cap"]

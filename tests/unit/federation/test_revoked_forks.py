@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.chain import PRUNED_EVENT, extend_chain, seal
+from federation.events.chain import PRUNED_EVENT, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import choose_generation
@@ -16,11 +16,11 @@ from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, version
+from tests.unit.federation.revoked_tree import POLICY, ZONE, Tree, batches_of, records, stream_of, version
 from tests.unit.federation.session_wire import connected
 
 
@@ -45,7 +45,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
     tree = forked(lost_writes)
     tree.region.expel(tree.zone.name)
     _, above = connected(tree.region, tree.root)
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(above.results) == {ReceiveResult.ACCEPTED}
     assert above.closed or above.session.scope.state.validity.needs_rebuild
 
     below, above = connected(tree.region, tree.root)
@@ -57,7 +57,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
     assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
     assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
     assert version(tree.root.state) == "new2"
-    assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]
+    assert records(tree.root.state)["table"] == records(tree.region.state)["table"]
 
 
 @pytest.mark.parametrize("hides_events", [False, True])
@@ -65,17 +65,19 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
     tree = forked(1)
     stream, named = stream_of(tree.zone), bytes(32)
     tree.root.expel(tree.zone.name, {stream: (2, named)})
-    first, second = runs_of(tree.zone)
-    run = event_pb2.Run(stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal)
+    first, second = batches_of(tree.zone)
+    batch = event_pb2.EventBatch(
+        stream=first.stream, first_sequence=1, events=[*first.events, *second.events], signature=second.signature
+    )
     if hides_events:
-        run.events[1] = PRUNED_EVENT
-        run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
+        batch.events[1] = PRUNED_EVENT
+        batch.signature.CopyFrom(sign_chain(tree.zone.signer, stream, 2, named))
 
     search = compare(tree.root.state, "1", tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False)
     read_on(search, tree.root.read)
     read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
 
-    assert read_on(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
+    assert read_on(search, tree.root.read, sync_pb2.BatchShown(batch=batch)) == ForkResult()
 
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
@@ -83,17 +85,17 @@ def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: 
     tree = forked(lost_writes)
     root, region = tree.root, tree.region
     region.expel(tree.zone.name)
-    root.receive(region.name, region.commits[-1].runs[0])
+    root.receive(region.name, region.commits[-1].batches[0])
     scope = LinkScope(root.state, root.identity.domain, root.name, PeerRole.CHILD, region.name, region.identity.domain)
     detector = BundleForkDetector(scope, root.identity.incarnation)
 
     read_on(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
-    for run in runs_of(tree.zone):
-        read_on(detector.add_run(run), root.read)
+    for batch in batches_of(tree.zone):
+        read_on(detector.add_batch(batch), root.read)
     search = detector.compare()
     found = read_on(search, root.read)
-    while isinstance(found, event_pb2.Run):
-        found = read_on(search, root.read, root.submit(partial(adopt, run=found, peer=region.name)))
+    while isinstance(found, event_pb2.EventBatch):
+        found = read_on(search, root.read, root.submit(partial(adopt, batch=found, peer=region.name)))
     root.submit(lambda p: truncate(p, found.local_truncations, region.name, found.adopted_offset))
 
     assert version(root.state) == "new2"
@@ -142,11 +144,11 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_
     region.write_policy(ZONE, "genuine", principal="user:operator")
     root.receive_from(region)
     root.expel(region.name)
-    for run in root.commits[-1].runs:
-        zone.receive(region.name, run)
+    for batch in root.commits[-1].batches:
+        zone.receive(region.name, batch)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
-    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
     zone.receive_from(root)
     if has_seen_genuine:
         zone.write_policy(ZONE, "zone")
@@ -184,15 +186,15 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
     region.write_policy(ZONE, "genuine", principal="user:operator")
     root.receive_from(region)
     if is_masked:
-        root.receive(region.name, zone.commits[-1].runs[0])
+        root.receive(region.name, zone.commits[-1].batches[0])
     root.expel(region.name)
     if case != "revoked later":
         root.write_policy(ZONE, "root")
-        for run in runs_of(root):
-            zone.receive(region.name, run)
+        for batch in batches_of(root):
+            zone.receive(region.name, batch)
 
     stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
-    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, region.name))
     zone.receive_from(root)
 
     for state in (zone.state, zone.replayed()):
@@ -204,17 +206,17 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
     tree = Tree()
     zone, region, signer = tree.zone, tree.region, Ed25519Signer.generate()
     zone.write_policy(ZONE, "forged")
-    events = runs_of(zone)[-1].events
+    events = batches_of(zone)[-1].events
     region.expel(zone.name)
     generation = choose_generation(zone.identity.incarnation, region.now_ms, signer.public_key)
     stream = StreamId(ZONE, Origin(zone.name, generation), Lane.CONTROL)
     chain_hash = extend_chain(region.state.chain_hash(stream), events)
-    run = event_pb2.Run(
+    batch = event_pb2.EventBatch(
         stream=stream_to_message(stream),
         first_sequence=1,
         events=events,
-        seal=seal(signer, stream, len(events), chain_hash),
+        signature=sign_chain(signer, stream, len(events), chain_hash),
     )
 
-    assert region.submit(lambda p: p.receive(zone.name, run)) is Receipt.KEY_AWAITED
+    assert region.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.KEY_AWAITED
     assert stream not in region.state.streams

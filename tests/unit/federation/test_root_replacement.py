@@ -9,12 +9,12 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
 from federation.errors import WrongState
-from federation.events.aspects import POLICY, STREAM_SEALED
-from federation.events.chain import build_sealed_runs, chain_start
+from federation.events.aspects import POLICY, STREAM_REVOKED
+from federation.events.chain import build_signed_batches, chain_start
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.events.incarnations import get_preceding_incarnation
-from federation.rules.root_succession import RootChain, list_genesis_hashes, sign_succession
+from federation.rules.root_key_rotation import RootChain, list_genesis_hashes, sign_rotation
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.writes.root_replacement import (
     DOMAINS_PER_COMMIT,
@@ -22,10 +22,10 @@ from federation.writes.root_replacement import (
     is_genesis_pending,
     write_genesis_step,
 )
-from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
+from souverix.internal.v1.records_pb2 import Genesis, StreamRevocation
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
-from souverix.v1.signing_key_pb2 import RootSuccession
+from souverix.v1.signing_key_pb2 import RootKeyRotation
 from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 
 
@@ -40,7 +40,7 @@ def replace_keys(
     root: MemoryController,
     *recorded: Genesis,
     root_key: Ed25519Signer | None = None,
-    chain: Sequence[RootSuccession] = (),
+    chain: Sequence[RootKeyRotation] = (),
 ) -> Genesis:
     root.signer = Ed25519Signer.generate()
     previous = [*(write.body() for write in root.state.siblings(get_genesis_key(ROOT))), *recorded]
@@ -54,11 +54,11 @@ def replace_keys(
 
 
 def offer(sender: MemoryController, receiver: MemoryController, domain: str = "") -> None:
-    """Sends all runs, or those of one domain, whether or not the receiver accepts them."""
+    """Sends all batches, or those of one domain, whether or not the receiver accepts them."""
     for commit in sender.commits:
-        for run in commit.runs:
-            if domain in ("", run.stream.domain):
-                receiver.submit(lambda proposal, run=run: proposal.receive(sender.name, run))  # type: ignore[misc]
+        for batch in commit.batches:
+            if domain in ("", batch.stream.domain):
+                receiver.submit(lambda proposal, batch=batch: proposal.receive(sender.name, batch))  # type: ignore[misc]
 
 
 def read_version(controller: MemoryController, domain: str) -> str:
@@ -97,9 +97,9 @@ def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() 
     thief = copy_disk(root)
     first = replace_keys(thief)
     incarnation = get_preceding_incarnation(first.key.first_incarnation)
-    everything = StreamSealed(controller=root.name, domain=ROOT, incarnation=incarnation)
+    everything = StreamRevocation(controller=root.name, domain=ROOT, incarnation=incarnation)
     thief.write_policy("zone", "forged")
-    thief.submit(lambda p: p.write(ROOT, "controllers/x", STREAM_SEALED, everything, principal="user:x"))
+    thief.submit(lambda p: p.write(ROOT, "controllers/x", STREAM_REVOKED, everything, principal="user:x"))
     zone.receive_from(thief)
 
     root.now_ms -= 3_600_000
@@ -138,13 +138,13 @@ def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
     write = root.write_policy(ROOT, "old")
     signer, offset = Ed25519Signer.generate() if invents_key else root.signer, len(root.commits)
     replace_keys(root)
-    [first] = root.commits[offset].runs
+    [first] = root.commits[offset].batches
     stream, writes = stream_from_message(first.stream), [write._replace(sequence=2)]
-    [(forged, _)] = build_sealed_runs(signer, stream, first.seal.chain_hash, writes, b"")
+    [(forged, _)] = build_signed_batches(signer, stream, first.signature.chain_hash, writes, b"")
 
     if not is_same_commit:
         zone.receive(root.name, first)
-    zone.submit(lambda proposal: [proposal.receive(root.name, run) for run in (first, forged)])
+    zone.submit(lambda proposal: [proposal.receive(root.name, batch) for batch in (first, forged)])
     offer(root, zone)
 
     assert zone.state.validity.restrictions.revoked_incarnation(root.name)
@@ -156,12 +156,12 @@ def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     replace_keys(root)
     write = root.write_policy(ROOT, "genuine")._replace(sequence=1)
     stream = StreamId(ROOT, write.origin, POLICY.lane)
-    [(run, _)] = build_sealed_runs(stolen_key, stream, chain_start(stream), [write], b"")
-    claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+    [(batch, _)] = build_signed_batches(stolen_key, stream, chain_start(stream), [write], b"")
+    claimed = PeerPosition(stream, batch.signature.sequence, batch.signature.chain_hash)
 
     search = compare(root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False)
     read_on(search, root.read)
-    assert isinstance(read_on(search, root.read, ForkFound(seals=[run.seal])), FindFork)
+    assert isinstance(read_on(search, root.read, ForkFound(signatures=[batch.signature])), FindFork)
     result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))
 
     assert result == ForkResult(peer_truncations={stream: 0})
@@ -174,7 +174,7 @@ def test_each_record_names_only_its_own_domain() -> None:
 
     replace_keys(root)
 
-    records = list(root.state.validity.discovered.bodies(STREAM_SEALED))
+    records = list(root.state.validity.discovered.bodies(STREAM_REVOKED))
     assert len(records) == len(root.replayed().authority.records) == DOMAINS_PER_COMMIT + 2
     assert all({end.domain for end in record.streams} == {record.domain} for record in records)
 
@@ -183,8 +183,8 @@ def test_former_root_key_keeps_its_genesis_records_but_signs_no_others() -> None
     root, new_root = root_controller(), Ed25519Signer.generate()
     genesis = replace_keys(root)
     first_hash, *later_hashes = list_genesis_hashes(genesis)
-    rotation = sign_succession((), first_hash, root.root_signer, new_root, later_hashes)
-    root.state_succession(rotation)
+    rotation = sign_rotation((), first_hash, root.root_signer, new_root, later_hashes)
+    root.state_rotation(rotation)
 
     assert RootChain(Ed25519Verifier(), new_root.public_key, [rotation]).is_genesis_valid(genesis)
     for chain in ([], [rotation]):
@@ -199,7 +199,7 @@ def test_root_key_rotation_after_the_backup_survives() -> None:
     root.rotate_root(new_root)
     zone.receive_from(root)
 
-    replace_keys(restored, root_key=new_root, chain=root.state.keys.roots.successions)
+    replace_keys(restored, root_key=new_root, chain=root.state.keys.roots.rotations)
     restored.write_policy(ROOT, "genuine")
     zone.receive_from(restored)
 

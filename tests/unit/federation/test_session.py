@@ -10,7 +10,7 @@ from federation.events.aspects import AUDIT
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.handshake import build_hello
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -85,7 +85,7 @@ def test_new_commits_are_streamed_in_both_directions(root: MemoryController, reg
     exchange(below, above)
     assert versions(root, "region-a") == {"up"}
     assert versions(region, ROOT) == {"down"}
-    assert Receipt.GAP not in below.receipts + above.receipts
+    assert ReceiveResult.GAP not in below.results + above.results
 
 
 def test_both_sides_of_a_partition_converge_with_siblings_kept(
@@ -108,7 +108,7 @@ def test_new_session_resends_nothing(root: MemoryController, region: MemoryContr
     region.write_policy("region-a", "v1")
     connected(region, root)
     below, above = connected(region, root)
-    assert below.runs_sent() == above.runs_sent() == []
+    assert below.batches_sent() == above.batches_sent() == []
     assert below.session.is_in_sync
 
 
@@ -140,11 +140,13 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     below, above = connected(region, root)
 
     first = min(
-        run.first_sequence for run in below.runs_sent() if run.seal.sequence > reached and len(run.events[0]) > 50_000
+        batch.first_sequence
+        for batch in below.batches_sent()
+        if batch.signature.sequence > reached and len(batch.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(above.results) == {ReceiveResult.ACCEPTED}
 
 
 def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
@@ -154,8 +156,8 @@ def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) 
     zone.write_policy("edge-a1", "v1")
     connected(zone, region)
     connected(region, root)
-    [sent] = [r for c in zone.commits for r in c.runs if r.stream.controller == zone.name]
-    [held] = [r for c in root.commits for r in c.runs if r.stream.controller == zone.name]
+    [sent] = [r for c in zone.commits for r in c.batches if r.stream.controller == zone.name]
+    [held] = [r for c in root.commits for r in c.batches if r.stream.controller == zone.name]
     assert held == sent
 
 
@@ -209,7 +211,7 @@ def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryC
     below.wake()
     exchange(below, above)
     assert versions(root, "edge-a1") == {"v1"}
-    assert Receipt.GAP not in above.receipts
+    assert ReceiveResult.GAP not in above.results
     assert above.closed is None
 
 
@@ -217,9 +219,9 @@ def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: Mem
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     region.write_policy("global", "intruding")
-    runs = sync_pb2.Runs(runs=region.commits[-1].runs[:1])
+    batches = sync_pb2.EventBatches(batches=region.commits[-1].batches[:1])
 
-    above.take(sync_pb2.Frame(runs=runs))
+    above.take(sync_pb2.Frame(batches=batches))
 
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR

@@ -13,7 +13,7 @@ from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, Stre
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
@@ -32,15 +32,15 @@ def region(root: MemoryController) -> MemoryController:
     return controller_below(root, "region-a-control", "region-a")
 
 
-def runs_of(controller: MemoryController) -> list[event_pb2.Run]:
-    return [run for commit in controller.commits for run in commit.runs]
+def batches_of(controller: MemoryController) -> list[event_pb2.EventBatch]:
+    return [batch for commit in controller.commits for batch in commit.batches]
 
 
-def receive(proposal: Proposal, run: event_pb2.Run) -> Receipt:
-    return proposal.receive("a peer", run)
+def receive(proposal: Proposal, batch: event_pb2.EventBatch) -> ReceiveResult:
+    return proposal.receive("a peer", batch)
 
 
-def facts(state: FederationState) -> object:
+def records(state: FederationState) -> object:
     return (
         dict(state.table.items()),
         state.streams.keys(),
@@ -77,7 +77,7 @@ def test_replaying_the_log_reproduces_the_state(root: MemoryController, region: 
     region.write_policy("region-a", "v4")
 
     for controller in (root, region, zone):
-        assert facts(controller.replayed()) == facts(controller.state)
+        assert records(controller.replayed()) == records(controller.state)
 
 
 def test_commit_out_of_order_is_a_corrupt_log(root: MemoryController) -> None:
@@ -90,7 +90,7 @@ def test_commit_with_a_gap_in_a_stream_is_a_corrupt_log(root: MemoryController) 
     commit = event_pb2.Commit()
     commit.CopyFrom(root.commits[-1])
     commit.offset += 1
-    commit.runs[0].first_sequence += 5
+    commit.batches[0].first_sequence += 5
     with pytest.raises(CorruptLog, match="expected event"):
         root.state.apply(commit.offset, commit)
 
@@ -119,8 +119,8 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     stranger = MemoryController("observer", ROOT, root.root_signer)
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
 
-    for run in runs_of(zone)[-1:]:
-        stranger.receive("edge-a1-control", run)
+    for batch in batches_of(zone)[-1:]:
+        stranger.receive("edge-a1-control", batch)
     stream = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     assert stranger.state.winner(key) is None
     assert stranger.state.received(stream) == 1
@@ -147,19 +147,19 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
         for source in (*sources[turn:], *sources[:turn]):
             stranger.receive_from(source)
         assert not any(held.waiting for held in stranger.state.streams.values())
-        assert facts(stranger.replayed()) == facts(stranger.state)
+        assert records(stranger.replayed()) == records(stranger.state)
         tables.append(dict(stranger.state.table.items()))
     assert tables[0] == tables[1] == tables[2]
 
 
-def test_pending_run_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
+def test_pending_batch_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     declaration = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
-    in_domain = [r for r in runs_of(region) if r.stream.domain == "edge-a1"]
+    in_domain = [r for r in batches_of(region) if r.stream.domain == "edge-a1"]
 
-    for run in in_domain:
-        stranger.receive("region-a-control", run)
+    for batch in in_domain:
+        stranger.receive("region-a-control", batch)
     assert stranger.state.streams[declaration].waiting_reason == "KEY_UNKNOWN"
     stranger.receive_from(root)
 
@@ -169,8 +169,10 @@ def test_pending_run_with_several_grants_is_applied_once(root: MemoryController,
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
-def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryController, region: MemoryController) -> None:
-    """One run under an unknown term: the first policy is applied, and the authority record blocks the second."""
+def test_batch_stops_at_a_blocked_event_and_resumes_from_there(
+    root: MemoryController, region: MemoryController
+) -> None:
+    """One batch under an unknown term: the first policy is applied, and the authority record blocks the second."""
 
     def renew(master: MemoryController, domain: str) -> None:
         record = authority_pb2.AuthorityRecord()
@@ -189,12 +191,12 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
     region.write_policy("edge-a1", "v1")
     renew(region, "edge-a1")
     region.write_policy("edge-a1", "v2")
-    runs = list(runs_of(region))[-3:]
-    joined = event_pb2.Run(
-        stream=runs[0].stream,
-        first_sequence=runs[0].first_sequence,
-        events=[event for run in runs for event in run.events],
-        seal=runs[-1].seal,
+    batches = list(batches_of(region))[-3:]
+    joined = event_pb2.EventBatch(
+        stream=batches[0].stream,
+        first_sequence=batches[0].first_sequence,
+        events=[event for batch in batches for event in batch.events],
+        signature=batches[-1].signature,
     )
 
     observer.receive(region.name, joined)
@@ -209,7 +211,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
 
     assert (held.applied, len(held.waiting)) == (held.received, 0)
     assert get_version() == "v2"
-    assert facts(observer.replayed()) == facts(observer.state)
+    assert records(observer.replayed()) == records(observer.state)
 
 
 def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, region: MemoryController) -> None:
@@ -225,7 +227,7 @@ def test_quarantining_a_stream_does_not_affect_others(root: MemoryController, re
     assert root.state.winner(POLICY) is not None
 
 
-def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
+def test_later_batches_of_a_quarantined_stream_are_kept_without_effect(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy(ROOT, "forbidden")
@@ -237,19 +239,19 @@ def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
     assert (bad.received, bad.applied, len(bad.waiting)) == (2, 0, 2)
 
 
-def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: MemoryController) -> None:
+def test_evidence_of_rejected_batches_is_limited(root: MemoryController, region: MemoryController) -> None:
     for number in range(MAX_EVIDENCE_PER_STREAM + 3):
         region.write_policy("region-a", f"v{number}")
-    for run in runs_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
-        forged = event_pb2.Run()
-        forged.CopyFrom(run)
-        forged.first_sequence = forged.seal.sequence = 1
+    for batch in batches_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
+        forged = event_pb2.EventBatch()
+        forged.CopyFrom(batch)
+        forged.first_sequence = forged.signature.sequence = 1
         for _ in range(2):
-            assert root.submit(partial(receive, run=forged)) is Receipt.QUARANTINED
+            assert root.submit(partial(receive, batch=forged)) is ReceiveResult.QUARANTINED
 
     kept = [q for commit in root.commits for q in commit.quarantined]
     assert len(kept) == MAX_EVIDENCE_PER_STREAM
-    assert len({q.run.seal.chain_hash for q in kept}) == len(kept)
+    assert len({q.batch.signature.chain_hash for q in kept}) == len(kept)
 
 
 # What it knows.
@@ -279,7 +281,7 @@ def test_subjects_are_listed_by_domain_and_kind(region: MemoryController) -> Non
     assert list(region.state.iter_subjects("region-b", "policies")) == []
 
 
-def test_commits_with_control_runs_are_found_by_offset(region: MemoryController) -> None:
+def test_commits_with_control_batches_are_found_by_offset(region: MemoryController) -> None:
     before = list(region.state.control_offsets)
     region.submit(lambda p: p.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
     region.write_policy("region-a", "v1")
@@ -294,14 +296,14 @@ def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: Mem
     zone.write_policy("edge-a1", "from the future")
     region.now_ms += 60_000
     region.write_policy("edge-a1", "in time")
-    by_stamp = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.stamp)  # type: ignore[union-attr]
-    assert by_stamp[1] is zone.state.winner(key)
+    by_hlc = sorted([region.state.winner(key), zone.state.winner(key)], key=lambda w: w.hlc)  # type: ignore[union-attr]
+    assert by_hlc[1] is zone.state.winner(key)
     region.now_ms += 60_000
 
     region.receive_from(zone)
     zone.receive_from(region)
 
-    effective = [region.state.effective_stamp(key, w) for w in region.state.siblings(key)]
+    effective = [region.state.effective_hlc(key, w) for w in region.state.siblings(key)]
     assert max(effective) < ms_to_hlc(START_MS + 200_000)
     assert {w.dot for w in region.state.siblings(key)} == {w.dot for w in zone.state.siblings(key)}
     for write in region.state.siblings(key):
@@ -314,7 +316,7 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
         return [write.body().version for _, write in controller.last_applied.superseded]
 
     region.write_policy("region-a", "in time")
-    early = runs_of(region)[-1]
+    early = batches_of(region)[-1]
     root.now_ms += 1000
     forced = authority_pb2.AuthorityRecord()
     forced.CopyFrom(root.state.authority.records["region-a"])
@@ -324,7 +326,7 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
     root.submit(lambda p: p.write("region-a", "domains/region-a", AUTHORITY, forced, principal="x"))
     region.now_ms += 2000
     region.write_policy("region-a", "late")
-    late = runs_of(region)[-1]
+    late = batches_of(region)[-1]
 
     root.receive(region.name, early)
     assert told(root) == []

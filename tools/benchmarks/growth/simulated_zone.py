@@ -33,8 +33,8 @@ from federation.sync.outbox import ReadLog
 from federation.sync.pacing import is_routine_upstream
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.writes.batch_verification import BatchVerifier
 from federation.writes.proposal import Proposal
-from federation.writes.run_verification import RunVerifier
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.internal.v1 import event_pb2, sync_pb2, sync_pb2_grpc
 from souverix.trust.certificates import fingerprint
@@ -45,7 +45,7 @@ from souverix.trust.keys import Ed25519Verifier
 from tools.lab.layout import DomainPlan, LocalLayout
 
 #: A node ID, an aspect name and the aspect's value.
-Fact = tuple[str, str, Any]
+Record = tuple[str, str, Any]
 
 
 class ZoneConfig(NamedTuple):
@@ -117,13 +117,13 @@ class SimulatedZone:
         """Returns whether the zone has applied an ancestor domain's policy."""
         return f"policies/{policy}" in self._state.iter_subjects(domain, "policies")
 
-    def write(self, facts: Iterable[Fact]) -> None:
-        """Writes facts about the zone's nodes in one commit."""
-        self._write_facts(self._propose(), facts)
+    def write(self, records: Iterable[Record]) -> None:
+        """Writes records about the zone's nodes in one commit."""
+        self._write_records(self._propose(), records)
 
-    def _write_facts(self, proposal: Proposal, facts: Iterable[Fact]) -> None:
+    def _write_records(self, proposal: Proposal, records: Iterable[Record]) -> None:
         domain = proposal.identity.domain
-        for node, aspect, body in facts:
+        for node, aspect, body in records:
             proposal.write(domain, f"nodes/{node}", ASPECTS[aspect], body, principal=f"node:{node}")
         self._commit(proposal)
 
@@ -205,11 +205,11 @@ class SimulatedZone:
                 self._may_have_frames.set()
 
     def _ingest(self, effect: Ingest) -> None:
-        proposal, verifier = self._propose(), RunVerifier(self._state)
-        for verified in [verifier.verify_run(run) for run in effect.runs]:
-            receive_on_link(proposal, self._session.scope, verified.run, verified)
+        proposal, verifier = self._propose(), BatchVerifier(self._state)
+        for verified in [verifier.verify_batch(batch) for batch in effect.batches]:
+            receive_on_link(proposal, self._session.scope, verified.batch, verified)
         self._commit(proposal)
-        streams = [stream_from_message(run.stream) for run in effect.runs]
+        streams = [stream_from_message(batch.stream) for batch in effect.batches]
         self._execute(self._session.on_ingested(streams, effect.size, monotonic_ms()))
 
     def _propose(self) -> Proposal:

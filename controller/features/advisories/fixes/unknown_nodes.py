@@ -18,7 +18,7 @@ from controller.features.advisories.osv.severity import SeverityLevel, SeverityR
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
 from controller.readmodel.columns import NodeColumns
-from souverix.trust.durable_files import write_durably
+from souverix.files import write_durably
 
 
 class UnknownNodesFile:

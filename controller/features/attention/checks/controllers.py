@@ -40,7 +40,7 @@ from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.formatting import format_exact_duration
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import attention_pb2, authority_pb2
 
 CONTROLLER_DISCONNECTED = AttentionKind(
@@ -125,7 +125,7 @@ def _check_air_gap(context: CheckContext, hop: Hop, parent_domain: str) -> Check
     return CheckResult((condition,), recheck_ms)
 
 
-def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: facts_pb2.PeerLink) -> float:
+def _grace_period_ms(record: authority_pb2.AuthorityRecord, link: records_pb2.PeerLink) -> float:
     """Returns how long a parent link may be down before it is reported, in milliseconds.
 
     The period is infinite while a sync is scheduled, because only the link's endpoints can tell that the sync was
@@ -154,7 +154,7 @@ CONTROLLER_REVOKED = AttentionKind(
 SUCCESSOR_CHECK_INTERVAL_MS = 10_000
 
 
-@domain_check(aspects.STREAM_SEALED, aspects.PEER_LINK)
+@domain_check(aspects.STREAM_REVOKED, aspects.PEER_LINK)
 def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether a domain's controller is revoked. The item ends when it is replaced, or the domain is retired."""
     state = committed_state(context.state_view)
@@ -162,7 +162,7 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     if record is None or not is_revoked(state, record.controller):
         return CheckResult()
     subject = f"controllers/{record.controller}"
-    write = state.winner(Key(domain, subject, aspects.STREAM_SEALED))
+    write = state.winner(Key(domain, subject, aspects.STREAM_REVOKED))
     if write is None:
         return CheckResult()
     remedy = "it is replaced"
@@ -180,7 +180,7 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
         domain,
         subject,
         Severity.HIGH,
-        hlc_to_ms(write.stamp),
+        hlc_to_ms(write.hlc),
         f"{record.controller} was revoked by {write.principal} ({write.body().reason}). The nodes in "
         f"{domain} are unknown until {remedy}",
         next_step,
@@ -332,7 +332,7 @@ class DroppedEventsTracker(Tracker):
                 return CheckResult((), _get_expiry_ms(upstream))
         return CheckResult((_build_drop_condition(context, domain, write),), _get_expiry_ms(write))
 
-    def _get_keys_on_path(self, key: Key) -> dict[str, Key[facts_pb2.DroppedEvents]]:
+    def _get_keys_on_path(self, key: Key) -> dict[str, Key[records_pb2.DroppedEvents]]:
         """Returns the key of the corresponding report of each controller on the domain's path, from the root down."""
         suffix = key.subject.removeprefix("drops/").partition("/")[2]
         controllers = get_authority_table(self.state_view).controllers_on_path(key.domain)
@@ -343,10 +343,10 @@ class DroppedEventsTracker(Tracker):
 
 
 def _get_expiry_ms(report: Write) -> int:
-    return hlc_to_ms(report.stamp) + DROPPED_EVENTS_ITEM_TTL_MS
+    return hlc_to_ms(report.hlc) + DROPPED_EVENTS_ITEM_TTL_MS
 
 
-def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> bool:
+def _covers(report: records_pb2.DroppedEvents, other: records_pb2.DroppedEvents) -> bool:
     """Returns whether `other` adds nothing to `report`. A report that omits events is covered only by an equal one."""
     if other.truncated or other.late_batch_limit_reached or other.count > len(other.events):
         return report == other
@@ -354,7 +354,7 @@ def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> 
     return all(event.SerializeToString() in events for event in other.events)
 
 
-def _build_drop_condition(context: CheckContext, domain: str, write: Write[facts_pb2.DroppedEvents]) -> Condition:
+def _build_drop_condition(context: CheckContext, domain: str, write: Write[records_pb2.DroppedEvents]) -> Condition:
     """Describes a controller's report of dropped or voided events."""
     drop_record = write.body()
     event_list = ""
@@ -381,7 +381,7 @@ def _build_drop_condition(context: CheckContext, domain: str, write: Write[facts
         domain,
         write.subject,
         severity,
-        hlc_to_ms(write.stamp),
+        hlc_to_ms(write.hlc),
         message + format_omissions(drop_record, write.origin.controller, is_named=is_named),
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )

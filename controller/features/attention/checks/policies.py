@@ -27,13 +27,13 @@ from controller.fleet.revisions.history import (
     read_policy_history,
 )
 from controller.fleet.revisions.holds import is_manual
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.local_control import iter_local_stops
-from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, is_retired, summarize_names
 from federation.events.aspects import DOMAIN_SPEC
 from federation.state.applied import AppliedCommit
+from souverix.component_versions import is_downgrade
 from souverix.v1 import attention_pb2
-from souverix.versions import is_downgrade
 
 #: Maximum number of secrets listed in a message.
 MAX_LISTED_SECRETS: Final = 3
@@ -127,10 +127,10 @@ class PolicyTracker(Tracker):
 def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
     """Reports a policy whose current revision was aborted. A local abort says nothing about the policy as a whole."""
     current, stable = history.current, history.stable
-    if current is not None and current.is_aborted and not current.marks.local_stops:
+    if current is not None and current.is_aborted and not current.decisions.local_stops:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
         message = f"revision {current.id} was aborted, and {outcome}; fix the policy, undo the edit, or retry"
-        since_ms = min(stop.time.ToMilliseconds() for stop in current.marks.stops if stop.abort)
+        since_ms = min(stop.time.ToMilliseconds() for stop in current.decisions.stops if stop.abort)
         yield _build_policy_condition(POLICY_DEGRADED, history, Severity.MEDIUM, since_ms, message, "rollout status")
 
 
@@ -139,10 +139,13 @@ def _check_local_pauses(state_view: StateView, history: PolicyHistory, own_domai
 
     The item belongs to the policy's domain, so that those users cannot snooze it.
     """
-    run, own_path = (DomainRun(history.owner, history.owner, history.subject), path_to(state_view, own_domain))
+    domain_rollout, own_path = (
+        DomainRollout(history.owner, history.owner, history.subject),
+        path_to(state_view, own_domain),
+    )
     stops = [
         stop
-        for stop, revision in iter_local_stops(state_view, run)
+        for stop, revision in iter_local_stops(state_view, domain_rollout)
         if isinstance(revision, Revision) and revision.spec.enforced
         if is_manual(stop) and stop.domain not in own_path
     ]

@@ -9,11 +9,11 @@ from controller.features.attention.probe import ProbeContext, probe, quantize_ex
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
-from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.restrictions import STREAM_REVOKED
 from federation.rules.streams import StreamState
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
-from federation.writes.receipt import GENERATION_NOT_GRANTED
+from federation.writes.receive import GENERATION_NOT_GRANTED
 from federation.writes.transfers import find_missing_transfer, format_transfer_command
 from souverix.v1 import attention_pb2
 
@@ -49,19 +49,18 @@ def check_streams(state: FederationState, domain: str, limits: AttentionLimits, 
         state: The replicated state whose streams are checked.
         domain: This controller's domain, under which the items are filed.
         limits: Provides the time that a stream may wait before it is reported.
-        now_ms: The current time, in milliseconds since the epoch.
     """
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
         if (progress := state.streams.get(stream)) is None:
-            if all(run.reason != GENERATION_NOT_GRANTED for run in state.evidence[stream].values()):
+            if all(batch.reason != GENERATION_NOT_GRANTED for batch in state.evidence[stream].values()):
                 continue
             progress = StreamState(0, b"")
         # The events of a revoked controller need no decision, and are reported as voided.
         rejected_count = sum(
-            not run.discarded and run.reason != STREAM_SEALED for run in state.evidence.get(stream, {}).values()
+            not batch.discarded and batch.reason != STREAM_REVOKED for batch in state.evidence.get(stream, {}).values()
         )
-        is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
+        is_quarantined = progress.quarantine_reason not in ("", STREAM_REVOKED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):
             continue
         if stream.domain in state.authority.retired:

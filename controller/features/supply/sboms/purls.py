@@ -23,8 +23,8 @@ from controller.features.supply.sboms.version_ranges import (
     parse_range,
 )
 from controller.features.supply.sboms.version_schemes import SCHEMES
-from souverix.payloads.platforms import oci_architecture
 from souverix.formatting import quote_truncated
+from souverix.payloads.platforms import oci_architecture
 
 #: Maximum length of a package URL.
 MAX_PURL_BYTES: Final = 1024

@@ -21,10 +21,10 @@ from controller.fleet.attestation.policy import resolve_attestation_policy
 from controller.fleet.attestation.quotes import read_known_boot, verify_challenge_response
 from controller.fleet.attestation.record import build_quarantine_request, decide_attestation, format_findings
 from controller.fleet.attestation.statement import StatementRejected
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
-from souverix.internal.v1.facts_pb2 import Existence
+from souverix.internal.v1.records_pb2 import Existence
 from souverix.node.work.attestation import Attestations
 from souverix.node.work.tpm_quote import quote
 from souverix.tpm.connection import Command, Connection
@@ -56,7 +56,7 @@ from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until
 
 RULES = [{"register": each} for each in BOOT_RULES]
-ATTESTER = Attester(CONTROLLER, "n1", "s1", "run-1")
+ATTESTER = Attester(CONTROLLER, "n1", "s1", "instance-1")
 
 
 class Machine:
@@ -90,7 +90,10 @@ class Machine:
         return await self.connect(controller)
 
     async def connect(self, controller: Controller) -> Any:
-        self.controller, self.agent = controller, ScriptedAgent(controller, run=ATTESTER.run)
+        self.controller, self.agent = (
+            controller,
+            ScriptedAgent(controller, agent_instance_id=ATTESTER.agent_instance_id),
+        )
         await demand(controller)
         await self.agent.greet()
         return await self.answer()
@@ -106,7 +109,7 @@ class Machine:
         """Answers the next challenge, and returns the record, which must change."""
         before = recorded(self.controller)
         challenge = (await self.agent.hear("attestation_challenge")).attestation_challenge
-        attester = ATTESTER._replace(run=self.agent.run)
+        attester = ATTESTER._replace(agent_instance_id=self.agent.agent_instance_id)
         self.sent = await self.quoted(challenge.nonce, challenge.boot_digest, attester)
         await self.agent.say(attestation=self.sent)
         await until(lambda: recorded(self.controller) != before)
@@ -121,7 +124,7 @@ class Machine:
         state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
         challenge = Challenge(said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1"))
         submission = verify_challenge_response(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
-        released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
+        released = ReleasedPrograms(SupplyPolicyEvaluator(state, now_ms))
         decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
 
@@ -387,7 +390,7 @@ async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
     await write(served, "domains/site", "site", attestation_policy=policy)
     await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
-    released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
+    released = ReleasedPrograms(SupplyPolicyEvaluator(served.state, 0))
     assert released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
     await expect(served, rules=RULES)
     assert not released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])

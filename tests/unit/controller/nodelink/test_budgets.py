@@ -49,7 +49,7 @@ def counts(served: Controller) -> Any:
 
 
 async def live(served: Controller, reports: list[Report], source: str = "s1") -> None:
-    agent = ScriptedAgent(served, source=source, run="one")
+    agent = ScriptedAgent(served, source=source, agent_instance_id="one")
     assert (await agent.greet()).welcome.reports_acknowledged == reports[0].sequence - 1
     for report in reports:
         await agent.say(report=report)
@@ -59,21 +59,23 @@ async def live(served: Controller, reports: list[Report], source: str = "s1") ->
 
 
 async def replayed(served: Controller, reports: list[Report]) -> None:
-    agent, first = ScriptedAgent(served, run="one"), reports[0].sequence
+    agent, first = ScriptedAgent(served, agent_instance_id="one"), reports[0].sequence
     await agent.greet(backlog_reports=len(reports), oldest_report=first)
     await agent.replay(first, *reports)
     await agent.hear("lock_released")
     await leave(served, agent)
 
 
-async def deposited(served: Controller, reports: list[Report]) -> None:
+async def buffered(served: Controller, reports: list[Report]) -> None:
     relay = ScriptedRelay(served)
     await relay.greet()
     await relay.bring(0, "n1", "s1")
     await recorded_of(served, "n1")
     await relay.close(0)
-    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch_of("n1", "s1", *reports)))
-    assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
+    await relay.say(
+        buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch_of("n1", "s1", *reports))
+    )
+    assert (await relay.hear_kind("buffered_reports")).sequence == reports[-1].sequence
 
 
 async def leave(served: Controller, agent: ScriptedAgent) -> None:
@@ -91,7 +93,7 @@ async def was_last_heard(served: Controller, ago_ms: int) -> None:
     )
 
 
-WAYS = pytest.mark.parametrize("send", [live, replayed, deposited])
+WAYS = pytest.mark.parametrize("send", [live, replayed, buffered])
 
 
 @WAYS
@@ -178,8 +180,8 @@ async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(directory:
         relay = ScriptedRelay(served)
         await relay.greet()
         batch = batch_of("n1", "s1", *events(64))
-        await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-        assert (await relay.hear_kind("deposit")).sequence == 64
+        await relay.say(buffered_reports=relay_pb2.BufferedReports(node="n1", source="s1", batch=batch))
+        assert (await relay.hear_kind("buffered_reports")).sequence == 64
         await replayed(served, events(300, first=65))
         assert (reports_written(served), counts(served)) == (364, None)
 
@@ -222,7 +224,7 @@ async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_e
 
 async def test_handshakes_that_record_new_keys_are_limited(served: Controller) -> None:
     for _ in range(5):
-        agent = ScriptedAgent(served, run="one")
+        agent = ScriptedAgent(served, agent_instance_id="one")
         await agent.say(hello=agent.hello())
         proof = agent.proof(await agent.hear())
         proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=random.randbytes(32)))

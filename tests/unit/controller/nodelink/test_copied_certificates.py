@@ -105,9 +105,9 @@ async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_respond
 # At two controllers.
 
 
-async def live_in_the_zone(served: Controller, run: str = "true") -> None:
+async def live_in_the_zone(served: Controller, agent_instance_id: str = "true") -> None:
     """The node lives in a zone with a controller of its own, where a run of its agent is linked."""
-    state = connectivity_pb2.LinkState(mode=LIVE, run=run)
+    state = connectivity_pb2.LinkState(mode=LIVE, agent_instance_id=agent_instance_id)
 
     def decide(proposal: Proposal) -> None:
         proposal.write(ZONE, "nodes/n1", LINK_STATE, state, principal="user:test")
@@ -130,9 +130,9 @@ async def zone(
         yield controller
 
 
-async def stray(served: Controller, run: str) -> None:
+async def stray(served: Controller, agent_instance_id: str) -> None:
     own = served.leaf(Kind.NODE, "n1", ZONE)
-    refused = await ScriptedAgent(served, run=run, shown=own).greet()
+    refused = await ScriptedAgent(served, agent_instance_id=agent_instance_id, shown=own).greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 
@@ -164,13 +164,13 @@ async def test_duplicate_requires_separate_sightings_during_one_uninterrupted_li
     zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 60.0)
-    seen, facts = DuplicateAgents(), zone.replica.state
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 0.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 59.0)
-    assert seen.is_duplicate(facts, ZONE, "n1", "copy", 60.0)
+    seen, state_view = DuplicateAgents(), zone.replica.state
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 0.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 59.0)
+    assert seen.is_duplicate(state_view, ZONE, "n1", "copy", 60.0)
     # Its agent was linked anew meanwhile: it may have been here in between.
     await live_in_the_zone(zone, "again")
-    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 61.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 130.0)
-    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 140.0)
-    assert seen.is_duplicate(facts, ZONE, "n1", "other", 190.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "copy", 61.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "other", 130.0)
+    assert not seen.is_duplicate(state_view, ZONE, "n1", "other", 140.0)
+    assert seen.is_duplicate(state_view, ZONE, "n1", "other", 190.0)

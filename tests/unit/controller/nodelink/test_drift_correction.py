@@ -8,13 +8,12 @@ from typing import Any
 from controller.fleet.assignment.report import compute_spec_digest
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT
@@ -22,6 +21,7 @@ from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.drift_steps import CORRECT, correct, declare_version, write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
+from tools.lab.policies import write_policy
 
 REPORT = domain_pb2.DRIFT_CORRECTION_REPORT
 QUIET_S = 0.3
@@ -83,7 +83,7 @@ async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(se
     spec = artifact_pb2.ArtifactSpec(
         component="app", version="2.0", digest=f"sha256:{'1' * 64}", irreversible_reason="new schema"
     )
-    await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
+    await write(served, "artifacts/a", existence=records_pb2.Existence(exists=True), artifact=spec)
     await write(served, "nodes/n1", actual_state=node_pb2.ActualState(components=running_app("2.0")))
     await correct(served)
     await declare_version(served, "1.1")

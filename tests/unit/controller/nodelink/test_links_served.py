@@ -16,7 +16,7 @@ from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMEN
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
@@ -95,11 +95,11 @@ async def test_a_node_is_live_only_when_it_has_answered_the_welcome(served: Cont
 
 
 async def test_unanswered_handshakes_do_not_keep_a_node_live(served: Controller) -> None:
-    await ScriptedAgent(served, run="same").greet()
+    await ScriptedAgent(served, agent_instance_id="same").greet()
     await until(lambda: mode_of(served) == LIVE)
 
     async def is_lost_after_another_handshake() -> bool:
-        await ScriptedAgent(served, run="same").greet(answers=False)
+        await ScriptedAgent(served, agent_instance_id="same").greet(answers=False)
         return mode_of(served) == AUTONOMOUS
 
     await until(is_lost_after_another_handshake)
@@ -194,7 +194,7 @@ async def test_deleted_node_is_disconnected_and_rejected(served: Controller) -> 
     await agent.greet()
 
     def delete(proposal: Proposal) -> None:
-        gone = facts_pb2.Existence(exists=False)
+        gone = records_pb2.Existence(exists=False)
         proposal.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:test")
 
     await served.submit(delete)
@@ -210,7 +210,7 @@ async def test_moved_node_is_redirected(served: Controller) -> None:
     await agent.greet()
 
     def move(proposal: Proposal) -> None:
-        moved = facts_pb2.Placement(domain="edge-a1", epoch=2)
+        moved = records_pb2.Placement(domain="edge-a1", epoch=2)
         for domain in (ROOT, "edge-a1"):
             proposal.write(domain, "nodes/n1", PLACEMENT, moved, principal="user:test")
 

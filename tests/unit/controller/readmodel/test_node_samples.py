@@ -12,13 +12,12 @@ from hypothesis import strategies as st
 
 from controller.errors.exceptions import NodeIndexBehind
 from controller.fleet.desired.effective import get_policies_on_path, select_node_policies
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.supply.release_index import VersionClaim
 from controller.fleet.twin.domain import nodes_in
 from controller.readmodel import node_samples
 from controller.readmodel.node_samples import sample_policy_nodes
-from controller.rpc.rules import content_use
+from controller.rpc.admission import content_use
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
@@ -29,6 +28,7 @@ from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, tree
+from tools.lab.policies import write_policy
 
 
 class AssignedFleet(RandomFleet):

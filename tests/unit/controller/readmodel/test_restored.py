@@ -17,7 +17,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.history import Histories
@@ -32,7 +31,7 @@ from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import FederationState
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests import federation_store
@@ -44,6 +43,7 @@ from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 from tests.unit.controller.readmodel.store.opened import offer
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
+from tools.lab.policies import write_policy
 
 
 class Life:
@@ -253,13 +253,13 @@ async def test_policy_added_while_stopped_triggers_a_new_comparison(path: Path, 
 async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, fleet: RandomFleet) -> None:
     await stored(path, fleet)
     life = Life(path, fleet.controller)
-    capped = facts_pb2.Admission(
+    capped = records_pb2.TimestampCap(
         controller=fleet.controller.name,
         incarnation="1",
         lane=int(Lane.TELEMETRY),
         first_sequence=1,
         last_sequence=10_000,
-        received_stamp=1,
+        received_hlc=1,
     )
     assert await life.store.open(b"n" * 16, life.hash_before) is not None
     life.state.timestamp_caps.put("edge-a1", capped)
@@ -274,7 +274,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, f
     await life.store.close()
 
 
-def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) -> LiveColumns:
+def made_anew_with(controller: MemoryController, capped: records_pb2.TimestampCap) -> LiveColumns:
     state = controller.replayed()
     assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, "1")
     rebuilt = LiveColumns(state, Changes(), lambda: controller.now_ms)

@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from controller.auth.roles import Role
-from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import federation_in
+from tools.lab.policies import write_policy
 from tools.lab.waiting import until
 
 ZONE = "zone-a"
-EXISTS, GONE = facts_pb2.Existence(exists=True), facts_pb2.Existence(exists=False)
+EXISTS, GONE = records_pb2.Existence(exists=True), records_pb2.Existence(exists=False)
 
 OPERATOR, ADMIN = as_caller("user:operator"), as_caller("user:admin")
 #: An operator of the zone who may also read the root's domain, and an operator of the root's domain.
@@ -32,7 +32,7 @@ def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
 
 
 async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = False) -> None:
-    """Writes a fact without any checks. A policy also gets its revision."""
+    """Writes a record without any checks. A policy also gets its revision."""
     if key.aspect != POLICY:
         await at.write(key, body, unconfirmed=unconfirmed)
         return

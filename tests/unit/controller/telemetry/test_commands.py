@@ -8,7 +8,7 @@ from controller.fleet.commands.delivery import DeliveryTarget
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import NOOP_TELEMETRY
 from souverix.v1 import command_pb2
@@ -19,8 +19,8 @@ TARGET = DeliveryTarget("global", "c1", "n1")
 
 
 def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) -> None:
-    fact = facts_pb2.CommandFact(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
-    at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, fact, principal="user:a"))
+    record = records_pb2.CommandRecord(command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace)
+    at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, record, principal="user:a"))
     done = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{state}")
     at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))
 
@@ -73,13 +73,13 @@ def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
 
 
 def test_outcome_is_recorded_once_if_a_commit_has_several_delivery_steps() -> None:
-    """After an outage, the runs of several commits of a zone arrive in one commit."""
+    """After an outage, the batches of several commits of a zone arrive in one commit."""
     root, telemetry = root_controller(), RecordingTelemetry()
     zone = controller_below(root, "zone-control", "zone")
     known = len(zone.commits)
     for state in ("DISPATCHED", "SUCCEEDED"):
         deliver(zone, "zone", state, new_trace(), "global-control")
-    runs = [run for commit in zone.commits[known:] for run in commit.runs]
-    root.submit(lambda p: [p.receive(zone.name, run) for run in runs])
+    batches = [batch for commit in zone.commits[known:] for batch in commit.batches]
+    root.submit(lambda p: [p.receive(zone.name, batch) for batch in batches])
     tell(root, telemetry)
     assert [span.name for span in telemetry.spans] == ["command.outcome"]

@@ -4,7 +4,7 @@
   ansible.builtin.shell:
     cmd: |
       test -d {{ souverix_etcd_data_dir }}/member/wal && echo member
-      test -e {{ souverix_data_dir }}/witness.json && echo started
+      test -e {{ souverix_data_dir }}/last_seen_head.json && echo started
       grep -qs '"authority":' {{ souverix_data_dir }}/keys/shared.json && echo rotated
   delegate_to: "{{ item }}"
   loop: "{{ groups.souverix_controllers }}"

@@ -29,7 +29,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
-from souverix.internal.v1 import facts_pb2, snapshot_pb2
+from souverix.internal.v1 import records_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
@@ -47,7 +47,7 @@ def tree() -> tuple[MemoryController, MemoryController, MemoryController]:
 
 def record_link(near: MemoryController, far: str, domain: str, *, down: bool) -> None:
     state = "DOWN" if down else "UP"
-    body = facts_pb2.PeerLink(
+    body = records_pb2.PeerLink(
         state=f"PEER_LINK_STATE_{state}",
         reason="connection_lost" if down else "connection_detected",
         last_heard_time=timestamp(near.now_ms - 5000),
@@ -152,9 +152,9 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     stranger.write_policy(ZONE, "v1")
     lonely = MemoryController("region-b-control", "region-b", Ed25519Signer.generate())
     for commit in stranger.commits:
-        for run in commit.runs:
-            if run.stream.controller == stranger.name:
-                lonely.receive(stranger.name, run)
+        for batch in commit.batches:
+            if batch.stream.controller == stranger.name:
+                lonely.receive(stranger.name, batch)
     assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
@@ -163,11 +163,11 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     assert "cannot be applied yet" in found[0].message
 
 
-def test_rejected_runs_are_reported() -> None:
+def test_rejected_batches_are_reported() -> None:
     root, _, _ = tree()
     stream, held = next(iter(root.state.streams.items()))
     root.state.evidence[stream] = {
-        bytes([number]): snapshot_pb2.RefusedRun(reason="SEAL_INVALID", discarded=discarded)
+        bytes([number]): snapshot_pb2.RejectedBatch(reason="BATCH_SIGNATURE_INVALID", discarded=discarded)
         for number, discarded in enumerate((False, False, False, True))
     }
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
@@ -194,7 +194,7 @@ def test_superseded_root_key_is_reported_until_the_configuration_is_updated() ->
     [found] = check_root(zone.state, zone.name, ZONE, zone.now_ms)
     assert (found.kind, found.domain, found.subject) == (ROOT_SUPERSEDED, ZONE, f"controllers/{zone.name}")
     assert compute_key_id(new.public_key) in found.message
-    chain = zone.state.keys.roots.successions
+    chain = zone.state.keys.roots.rotations
     again = MemoryController(zone.name, ZONE, new, root_chain=chain)
     again.receive_from(root)
     assert not list(check_root(again.state, again.name, ZONE, again.now_ms))

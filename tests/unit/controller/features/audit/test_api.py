@@ -232,7 +232,7 @@ async def test_a_follower_that_reconnects_misses_nothing(federation: Federation,
     assert await follow(live, 1) == ["nodes/n21"]
 
 
-async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Federation, top: Controller) -> None:
+async def test_intact_log_verifies_with_all_signatures_in_all_lanes(federation: Federation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(5):
         await audit(zone, number, "edge-zone-a1")
@@ -242,9 +242,9 @@ async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Feder
     assert steps[0].progress.commits_total == top.state.next_offset
     streams = [s.stream for s in steps if s.WhichOneof("step") == "stream"]
     assert len(streams) == len(top.state.streams)
-    assert all(s.intact and s.seals and not s.error for s in streams)
+    assert all(s.intact and s.signatures and not s.error for s in streams)
     own = next(s for s in streams if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_AUDIT)
-    assert (own.events, own.seals) == (5, 5)
+    assert (own.events, own.signatures) == (5, 5)
     summary = steps[-1].summary
     assert (summary.streams, summary.corrupt_streams) == (len(streams), 0)
     assert summary.head_hash == (await top.replica.log.head()).hash.hex()
@@ -276,18 +276,18 @@ async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(top:
     assert set(faults(steps)) == {LOG}
 
 
-async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: Controller) -> None:
+async def test_forged_history_with_recomputed_hashes_is_detected_by_signatures(top: Controller) -> None:
     await audit(top, 1, message="alice did it")
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
         offset = top.state.next_offset - 1
         [stored] = connection.execute("SELECT stored FROM commits WHERE log_offset = ?", (offset,)).fetchone()
         commit = event_pb2.Commit.FromString(stored[32:-CHECKSUM_BYTES])
-        run = commit.runs[-1]
-        event = event_pb2.Event.FromString(run.events[0])
+        batch = commit.batches[-1]
+        event = event_pb2.Event.FromString(batch.events[0])
         event.audit.message = "bob did it"
-        run.events[0] = event.SerializeToString()
-        before = await hash_of_stream_before(top, run)
-        run.seal.chain_hash = extend_chain(before, run.events)
+        batch.events[0] = event.SerializeToString()
+        before = await hash_of_stream_before(top, batch)
+        batch.signature.chain_hash = extend_chain(before, batch.events)
         forged = commit.SerializeToString()
         [head_bytes] = connection.execute("SELECT head FROM log").fetchone()
         head = decode_head(head_bytes)
@@ -301,12 +301,12 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: C
     assert "invalid signature" in found[AUDIT]
 
 
-async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
-    """The chain hash of a run's stream before the run."""
-    chain_hash = chain_start(stream_from_message(run.stream))
+async def hash_of_stream_before(top: Controller, batch: Any) -> bytes:
+    """The chain hash of a batch's stream before the batch."""
+    chain_hash = chain_start(stream_from_message(batch.stream))
     for commit in await top.replica.read_commits(0, 1 << 20):
-        for other in commit.runs:
-            if other.stream == run.stream and other.first_sequence < run.first_sequence:
+        for other in commit.batches:
+            if other.stream == batch.stream and other.first_sequence < batch.first_sequence:
                 chain_hash = extend_chain(chain_hash, other.events)
     return chain_hash
 

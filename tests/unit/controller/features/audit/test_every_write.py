@@ -17,10 +17,10 @@ from controller.features.enrollment import renewal
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, POLICY
-from federation.events.chain import chain_start, extend_chain, seal
+from federation.events.chain import chain_start, extend_chain, sign_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.rules.root_succession import sign_succession
+from federation.rules.root_key_rotation import sign_rotation
 from federation.writes import moves
 from souverix.internal.v1 import event_pb2
 from souverix.trust.ca import new_csr, verify_csr
@@ -193,12 +193,12 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("MergeConflict", "merge", "-> 7", name=conflict.name)
 
     stream, key = StreamId("z", Origin(zone.name, "1"), Lane.TELEMETRY), Ed25519Signer.generate()
-    events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
-    sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
-    run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed)
-    await top.submit(lambda proposal: proposal.receive(zone.name, run))
-    [batch] = (await check.call("ListUnappliedBatches")).batches
-    await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=batch.name, decision="BATCH_DECISION_ACCEPT")
+    events = [event_pb2.Event(hlc=1, subject="nodes/n9", inventory={}).SerializeToString()]
+    signed = sign_chain(key, stream, 1, extend_chain(chain_start(stream), events))
+    batch = event_pb2.EventBatch(stream=stream_to_message(stream), first_sequence=1, events=events, signature=signed)
+    await top.submit(lambda proposal: proposal.receive(zone.name, batch))
+    [unapplied] = (await check.call("ListUnappliedBatches")).batches
+    await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=unapplied.name, decision="BATCH_DECISION_ACCEPT")
 
     await check(
         "ChangeAuthority",
@@ -212,11 +212,11 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     )
     await check("GrantSigningKey", "grant", key.key_id, controller=zone.name, public_key=key.public_key)
     await check("RegisterChild", "register", key.key_id, domain_id="y", public_key=key.public_key)
-    await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
+    await check("RevokeController", "revoke", "stream_revoked", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
-    chain = [sign_succession([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
-    await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
+    chain = [sign_rotation([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
+    await check("PublishRootChain", "publish", "new_public_key", chain={"rotations": chain})
     await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
 
 

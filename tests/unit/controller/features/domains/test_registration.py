@@ -17,7 +17,7 @@ from controller.fleet.trust import trust_key
 from controller.pki.signing import Ed25519Signer
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.writes.domains import full_autonomy
-from souverix.internal.v1.facts_pb2 import CertificateAuthority
+from souverix.internal.v1.records_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2
@@ -66,9 +66,9 @@ async def register(at: Controller, domain: str = "zone", ca: IssuingCa | None = 
 
 async def replace_ca(at: Controller, domain: str, old: IssuingCa, new: IssuingCa) -> None:
     """Writes the result of a finished CA rotation."""
-    fact = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
-    fact.withdrawn.add(certificate=to_der(old.certificate))
-    await at.write(trust_key(domain), fact)
+    record = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
+    record.withdrawn.add(certificate=to_der(old.certificate))
+    await at.write(trust_key(domain), record)
 
 
 async def test_concurrent_retries_register_and_audit_once(root: Controller, pki: CertificateTree) -> None:

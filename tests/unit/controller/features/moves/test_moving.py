@@ -13,15 +13,15 @@ from controller.features.moves import switch
 from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import exists, find_node_placement
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.replica.directory import ReplicaDirectory
 from federation.events.aspects import DESIRED_STATE, ENROLLMENT, LINK_STATE, TRUST_CHAIN
 from federation.events.identifiers import Key
 from federation.state.moves import get_known_moves, move_key, read_reply, reply_key
-from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
+from souverix.internal.v1.records_pb2 import EnrollmentRecord
 from souverix.v1 import access_pb2, connectivity_pb2, enrollment_pb2, move_pb2, node_pb2, options_pb2, replica_pb2
 from tests.components import app
 from tests.unit.controller.features.moves.moving_zone import (
@@ -76,8 +76,8 @@ async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
         await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
-    runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
-    await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
+    keys = [DomainRollout(each, each, "policies/sip").key_in(each) for each in domains]
+    await until(lambda: all((record := key.read(root.state)) and record.is_stable for key in keys))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {"app"} == {"a", "zone"}
     await call(root, "StartMove", **MOVE)
@@ -260,7 +260,7 @@ async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(tree: T
             phase=phase,
         )
         await region.write(move_key("zone", made_up), made_up)
-    await until(lambda: len(get_known_moves(root.state)) == 2, "the facts at the root")
+    await until(lambda: len(get_known_moves(root.state)) == 2, "the records at the root")
     await call(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
     await call(root, "StartMove", **MOVE)
     assert (await move_when(root, "COPIED")).controller == root.name

@@ -230,9 +230,9 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
         subject, expected = f"nodes/{node}", "UNKNOWN"
         for time_ms in sorted(times):
             expected = next((e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected)
-            facts = await history.read_past_nodes(root.replica, [subject], time_ms)
+            records = await history.read_past_nodes(root.replica, [subject], time_ms)
             try:
-                then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
+                then = build_full_node(records, subject, Freshness(records.state, "global", time_ms))
             except NotFound:
                 assert expected == "UNKNOWN"
                 continue
@@ -322,10 +322,10 @@ async def test_records_are_exactly_the_stored_events_of_a_node(
 ) -> None:
     commits = random_past(root, seed, monkeypatch)
     stored = [
-        (run.stream.domain, event.WhichOneof("body"), sequence)
+        (batch.stream.domain, event.WhichOneof("body"), sequence)
         for commit in commits
-        for run in commit.runs
-        for sequence, event in enumerate(map(Event.FromString, run.events), run.first_sequence)
+        for batch in commit.batches
+        for sequence, event in enumerate(map(Event.FromString, batch.events), batch.first_sequence)
         if event.subject == "nodes/n000"
     ]
     records = [event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events]

@@ -21,10 +21,10 @@ from controller.features.nodes.writes import NodeWrites
 from controller.features.policies.api import PolicyMethods
 from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.fleet.desired.effective import effective_state, select_node_policies
-from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.policy_evaluator import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.rpc.admission import policy_checks
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.rules import policy_checks
 from federation.errors import WrongState
 from federation.events.aspects import (
     ARTIFACT,
@@ -390,9 +390,9 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
     await zone.here.replica.nodes.catch_up()
     read: set[str] = set()
 
-    def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
+    def noting(state_view: Any, domain: str, subject: str, along: Any) -> Any:
         read.add(subject)
-        return select_node_policies(facts, domain, subject, along)
+        return select_node_policies(state_view, domain, subject, along)
 
     monkeypatch.setattr(policy_checks, "select_node_policies", noting)
     with pytest.raises(AccessDenied, match=READING):

@@ -15,16 +15,15 @@ from controller.features.rollouts.engine import Engine
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.assignment.record import read_assignment
 from controller.fleet.assignment.states import StepPhase
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.rollouts.controls import draft_user_stop
-from controller.fleet.rollouts.runs import DomainRun
+from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.state_view import timestamp
 from controller.sync.links import Links
 from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import advice_pb2, audit_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.components import app
 from tests.federation_fixture import ROOT
@@ -61,6 +60,7 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
+from tools.lab.policies import write_policy
 from tools.lab.waiting import until
 
 #: A node ID that a 1 % wave of the tests' policy includes.
@@ -101,7 +101,7 @@ async def test_a_deleted_node_frees_its_slot(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, max_unavailable=1)
     await until(lambda: updating(controller) == ["n1"])
-    await controller.write(Key(ROOT, "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=False))
+    await controller.write(Key(ROOT, "nodes/n1", EXISTENCE), records_pb2.Existence(exists=False))
     await update(controller, "n2")
 
 
@@ -128,18 +128,18 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(controller:
 
 
 async def test_queued_draft_writes_nothing_after_an_authority_transfer(controller: Controller) -> None:
-    replica, run = controller.replica, DomainRun(ROOT, ROOT, "policies/r1")
+    replica, domain_rollout = controller.replica, DomainRollout(ROOT, ROOT, "policies/r1")
     await add_nodes(controller, "n1")
     with patch.object(Engine, "write", return_value=None):
         await start(controller)
         reconciler = RolloutReconciler(replica, Links(), controller.host.ledger_handover)
-        draft = await reconciler.reconcile(run)
+        draft = await reconciler.reconcile(domain_rollout)
     assert callable(draft)
     with patch.object(replica.state.authority, "is_master_of_record", return_value=False):
         await replica.journal().submit(draft)
-        assert run.key_in(ROOT).read(replica.state) is None
+        assert domain_rollout.key_in(ROOT).read(replica.state) is None
     await replica.journal().submit(draft)
-    assert run.key_in(ROOT).read(replica.state) is not None
+    assert domain_rollout.key_in(ROOT).read(replica.state) is not None
 
 
 # Waves and the canary.
@@ -553,7 +553,7 @@ async def test_new_leader_finds_active_steps_without_reading_every_stale_row(con
 
     with (
         patch.object(nodes, "refresh_slice", return_value=False),
-        patch.object(RolloutReconciler, "_reconcile_run", return_value=None),
+        patch.object(RolloutReconciler, "_reconcile_rollout", return_value=None),
         patch.object(RolloutReconciler, "_reconcile_node", return_value=None) as reconcile_node,
     ):
         nodes.columns.mark_stale(nodes.columns.column("present"))

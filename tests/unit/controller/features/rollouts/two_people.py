@@ -10,7 +10,6 @@ from typing import Any
 
 from controller.config.sections import AccessSection
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE, POLICY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -29,6 +28,7 @@ from souverix.v1 import (
 from tests.components import app, app_of, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
+from tools.lab.policies import write_policy
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -80,7 +80,7 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
 
 
 async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
-    """Writes a fact past all rules, as it comes from another controller."""
+    """Writes a record past all rules, as it comes from another controller."""
 
     def draft(proposal: Proposal) -> None:
         if key.aspect == POLICY:

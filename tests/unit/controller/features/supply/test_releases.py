@@ -10,13 +10,13 @@ import pytest
 
 from controller.app import FEATURES
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import build_platform_list
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import MAX_SIGNATURES_BYTES, find_release_by_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, EXISTENCE, INVENTORY, NODE_SPEC, RELEASE_CLAIM
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     artifact_pb2,
@@ -96,7 +96,7 @@ async def delete(at: Controller, name: str, *, force: bool = False) -> None:
 
 async def write_unchecked(at: Controller, name: str, spec: artifact_pb2.ArtifactSpec) -> None:
     domain, id_ = name.split("/")
-    await at.write(Key(domain, f"artifacts/{id_}", EXISTENCE), facts_pb2.Existence(exists=True))
+    await at.write(Key(domain, f"artifacts/{id_}", EXISTENCE), records_pb2.Existence(exists=True))
     await at.write(Key(domain, f"artifacts/{id_}", ARTIFACT), spec)
 
 
@@ -187,9 +187,9 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
         await create(zone, "za/app", release(A))
         subject = next(zone.state.iter_subjects("za", "releases"))
         for key, body in (
-            (Key("za", f"artifacts/{other_id}", EXISTENCE), facts_pb2.Existence(exists=True)),
+            (Key("za", f"artifacts/{other_id}", EXISTENCE), records_pb2.Existence(exists=True)),
             (Key("za", f"artifacts/{other_id}", ARTIFACT), release(B)),
-            (Key("za", subject, RELEASE_CLAIM), facts_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
+            (Key("za", subject, RELEASE_CLAIM), records_pb2.ReleaseClaim(component="app", version="2.0", digest=B)),
         ):
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
@@ -253,10 +253,10 @@ async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controlle
         assert sent(top, node, "za").payload_digest == digest
     assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(top, "odd")
     assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
-    found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
+    found = find_release_by_digest(SupplyPolicyEvaluator(top.state, 0), "za", "app", C)
     assert found is not None
     assert (found.artifact, found.installed_digest) == (name_of("global/app"), C)
-    assert find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
+    assert find_release_by_digest(SupplyPolicyEvaluator(top.state, 0), "za", "app", spec.digest) is None
 
 
 async def test_platform_list_must_match_the_digest(top: Controller) -> None:

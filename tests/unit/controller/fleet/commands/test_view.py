@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.commands.delivery import Delivery, DeliveryState, DeliveryTarget
-from controller.fleet.commands.issuing import build_command_facts
+from controller.fleet.commands.issuing import build_command_records
 from controller.fleet.commands.messages import build_command_view, delivery_to_message, get_delivery_key
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import records_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
@@ -24,14 +24,14 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
     """Writes a ping as command c1, its targets given by domain ("_" stands for "-")."""
     request = command_pb2.IssueCommandRequest(action=command_pb2.Action(ping=command_pb2.Ping()))
     targets = {domain.replace("_", "-"): nodes for domain, nodes in placed.items()}
-    for domain, fact in build_command_facts(request, "c1", targets, "me", START_MS).items():
+    for domain, record in build_command_records(request, "c1", targets, "me", START_MS).items():
         controller.submit(
-            lambda p, d=domain, f=fact: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
+            lambda p, d=domain, f=record: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
         )
 
 
 def cancel(controller: MemoryController, domain: str, reason: str, principal: str) -> None:
-    asked = facts_pb2.CancelRequest(command_id="c1", reason=reason)
+    asked = records_pb2.CancelRequest(command_id="c1", reason=reason)
     controller.submit(lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, asked, principal=principal))
 
 

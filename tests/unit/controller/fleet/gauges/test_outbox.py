@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS, GaugeOutbox
 from controller.fleet.held_reports import find_held_report, find_latest_report
-from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.limit_acks import LimitAcks
 from controller.pki.signing import Ed25519Signer
@@ -35,6 +34,7 @@ from federation.storage.retention import SupersededEventFinder, can_prune_stream
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
 from tests.federation_fixture import START_MS, controller_below, root_controller
+from tools.lab.policies import write_policy
 
 ZONE, NODE = "zone", "nodes/n"
 HOUR_MS = 3_600_000
@@ -124,9 +124,9 @@ class Zone:
     def sync(self) -> None:
         self.root.now_ms = self.controller.now_ms
         for commit in self.controller.commits:
-            for run in commit.runs:
-                if run.stream.controller != self.root.name and run.stream.lane != int(Lane.LOCAL):
-                    self.root.receive(self.controller.name, run)
+            for batch in commit.batches:
+                if batch.stream.controller != self.root.name and batch.stream.lane != int(Lane.LOCAL):
+                    self.root.receive(self.controller.name, batch)
 
     @property
     def is_holding(self) -> bool:
@@ -178,7 +178,7 @@ def test_the_published_report_is_equivalent_to_the_latest_and_at_most_an_hour_be
         assert latest is not None
         assert latest.body() == reports[-1]
         assert judge(published.body()) == judge(reports[-1])
-        assert hlc_to_ms(published.stamp) == published.body().report_time.ToMilliseconds()
+        assert hlc_to_ms(published.hlc) == published.body().report_time.ToMilliseconds()
         for withheld in reports[reports.index(published.body()) + 1 :]:
             assert zone.controller.now_ms - withheld.report_time.ToMilliseconds() <= HOUR_MS
     zone.advance(HOUR_MS)
@@ -198,10 +198,10 @@ def test_each_node_is_published_once_an_hour_in_batches_that_are_spread_over_the
         zone.advance(HOUR_MS // 4 - len(subjects))
 
     batches = [
-        (commit.time_ms, len(run.events))
+        (commit.time_ms, len(batch.events))
         for commit in zone.controller.commits[start:]
-        for run in commit.runs
-        if run.stream.lane == int(Lane.STATE)
+        for batch in commit.batches
+        if batch.stream.lane == int(Lane.STATE)
     ]
     assert sum(size for _, size in batches) == 2 * len(subjects)
     assert len(dict(batches)) == len(batches) < 2 * len(subjects)

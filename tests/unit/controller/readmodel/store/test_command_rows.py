@@ -23,7 +23,7 @@ from federation.state.commands import Gap, RowKey, format_row_key
 from federation.state.state import FederationState
 from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import command_pb2
 from tests.clock import virtual_clock
 from tests.examples import examples
@@ -49,7 +49,7 @@ def write(log: Log, *subjects: str) -> None:
         if node:
             log.write(subject, DELIVERY, command_pb2.Delivery(command_id=command_id, node=node[0]))
         else:
-            log.write(subject, COMMAND, facts_pb2.CommandFact(command_id=command_id))
+            log.write(subject, COMMAND, records_pb2.CommandRecord(command_id=command_id))
 
 
 async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
@@ -72,7 +72,7 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
                 assert table.peek(ROOT, subject) == replayed.table.peek(ROOT, subject)
             assert sorted(table.commands.iter_subjects(ROOT)) == sorted(written)
             issued = sorted(
-                (-record.stamp, record.body().command_id)
+                (-record.hlc, record.body().command_id)
                 for subject in COMMANDS
                 for record in replayed.table.peek(ROOT, subject).get(COMMAND, ())
             )
@@ -188,8 +188,8 @@ Record = frozenset[str] | tuple[str, int]
 def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> None:
     context = () if is_concurrent else None
     if isinstance(record, frozenset):
-        fact = facts_pb2.CommandFact(command_id="a", nodes=sorted(record))
-        proposal.write(ROOT, "commands/a", COMMAND, fact, principal="a", context=context)
+        command_record = records_pb2.CommandRecord(command_id="a", nodes=sorted(record))
+        proposal.write(ROOT, "commands/a", COMMAND, command_record, principal="a", context=context)
     else:
         node, state = record
         delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(state))
@@ -209,8 +209,8 @@ async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, boo
                 await replica.store.close()
                 replica = Opened(path, log)
                 assert await replica.open() == log.controller.state.next_offset
-            facts = table.peek(ROOT, "commands/a").get(COMMAND, ())
-            targets = {node for fact in facts for node in fact.body().nodes}
+            command_records = table.peek(ROOT, "commands/a").get(COMMAND, ())
+            targets = {node for command_record in command_records for node in command_record.body().nodes}
             finished = {
                 node
                 for node in "xy"
@@ -244,8 +244,8 @@ def draft_changes(changes: list[Change], proposal: Proposal) -> None:
     for domain, command_id, record, is_concurrent in changes:
         subject, context = f"commands/{command_id}", () if is_concurrent else None
         if isinstance(record, frozenset):
-            fact = facts_pb2.CommandFact(nodes=sorted(record), target_count=len(DOMAINS))
-            proposal.write(domain, subject, COMMAND, fact, principal="a", context=context)
+            command_record = records_pb2.CommandRecord(nodes=sorted(record), target_count=len(DOMAINS))
+            proposal.write(domain, subject, COMMAND, command_record, principal="a", context=context)
         else:
             delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(record[1]))
             subject += f"/{record[0]}"
@@ -256,7 +256,7 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
     commands, in_scope = state.table.commands, scope.__contains__
     for node in "xy":
         records = sorted(
-            (-record.stamp, command_id)
+            (-record.hlc, command_id)
             for domain, command_id in product(scope, "ab")
             for record in state.table.peek(domain, f"commands/{command_id}").get(COMMAND, ())
             if node in record.body().nodes

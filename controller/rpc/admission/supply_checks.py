@@ -1,0 +1,35 @@
+"""Admission checks that enforce the supply policy on records that specify a version. They raise `NotVerified`.
+
+`controller/fleet/supply/policy_evaluator.py` determines which software is verified.
+"""
+
+from __future__ import annotations
+
+from controller.fleet.desired.effective import StateDeclaration, get_declared_versions
+from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
+from controller.rpc.admission.change import RecordChange
+from federation.errors import NotVerified
+
+
+def check_versions(change: RecordChange[StateDeclaration]) -> None:
+    """Raises `NotVerified` if a policy or node override adds a version that the supply policy does not allow.
+
+    A version that is already in the spec may remain there, but is not delivered to nodes.
+    """
+    supply_policy, domain = _supply_policy(change), change.key.domain
+    old, new = change.old, change.new
+    old_versions = get_declared_versions(old) if old is not None else {}
+    for declared, version in get_declared_versions(new).items() if new is not None else ():
+        component = declared.component
+        if old_versions.get(declared) != version and not supply_policy.admits(domain, version, component):
+            coverage = supply_policy.coverage(domain, version, component)
+            raise NotVerified(
+                f"the supply policy of domain {domain} admits only verified software: {coverage.message}",
+                domain=domain,
+                version=version,
+                artifact=coverage.artifact,
+            )
+
+
+def _supply_policy(change: RecordChange) -> SupplyPolicyEvaluator:
+    return change.memoize(SupplyPolicyEvaluator, lambda: SupplyPolicyEvaluator(change.after, change.after.wall_ms))
