@@ -22,13 +22,13 @@ import hypothesis
 import pytest
 
 from souverix.trust.keys import Ed25519Verifier
-from tests.certificates import CertificateTree
-from tests.clock import Clock, virtual_clock
-from tests.confinement import confined
-from tests.leftovers import OwnedConnection, delete_large_files
-from tests.processes import ProcessStarter
-from tests.registry import Cosign, Registry, SignedImage, sign_images
-from tests.softhsm import SoftHsm, softhsm_in
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock, virtual_clock
+from tests.support.confinement import confined
+from tests.support.leftovers import OwnedConnection, delete_large_files
+from tests.support.processes.registry import Cosign, Registry, SignedImage, sign_images
+from tests.support.processes.softhsm import SoftHsm, softhsm_in
+from tests.support.processes.starter import ProcessStarter
 from tools.lab import processes, swtpm
 
 IN_CI = os.environ.get("CI") == "true"

@@ -22,8 +22,8 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.updater import CallResult
 from souverix.v1 import policy_pb2
-from tests.components import APP
 from tests.fleet.fleet import Controller, Settings
+from tests.support.builders.components import APP
 
 INSPECT_INTERVAL_S = 5
 

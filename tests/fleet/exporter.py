@@ -13,7 +13,7 @@ from souverix.export.settings import load_settings
 from souverix.v1 import audit_pb2, conflict_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.fleet.fleet import TRUST_DOMAIN, Controller, Fleet
 from tests.fleet.runtime import Host
-from tests.memory_kafka import MemoryKafka
+from tests.support.fakes.memory_kafka import MemoryKafka
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 

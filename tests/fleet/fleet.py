@@ -39,9 +39,9 @@ from souverix.node.settings import AGENT_REQUIRES, DEFAULT_REPORT_INTERVAL_S, RE
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.v1 import attention_pb2, node_pb2
-from tests.clock import Clock
 from tests.fleet.runtime import Host, Output, run_command
-from tests.memory_channel import PORTS
+from tests.support.clock import Clock
+from tests.support.fakes.memory_channel import PORTS
 from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.components import APP
 from tests.fleet.runtime import Host
+from tests.support.builders.components import APP
 
 
 def config_file(node: Host, component: str = APP) -> Path:

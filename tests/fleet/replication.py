@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2, policy_pb2, stream_pb2
-from tests.clock import Clock
 from tests.fleet.fleet import Controller
+from tests.support.clock import Clock
 from tools.lab.channels import open_channel
 from tools.lab.clients import reason_of
 from tools.lab.stubs import Stub

@@ -25,8 +25,8 @@ from click.testing import CliRunner
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.logs import EventFormatter
 from souverix.v1.node_pb2 import RuntimeState
-from tests.clock import Clock, virtual_clock
-from tests.memory_channel import Machine, current_machine
+from tests.support.clock import Clock, virtual_clock
+from tests.support.fakes.memory_channel import Machine, current_machine
 
 #: A daemon that takes longer than this to handle SIGTERM fails the test. It is systemd's default.
 STOP_TIMEOUT_S = 90.0

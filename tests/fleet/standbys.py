@@ -17,7 +17,7 @@ import pytest
 from controller.eventlog.sqlite_log import SqliteLog
 from souverix.settings.addresses import advertised_address
 from tests.fleet.fleet import LOOPBACK, Controller
-from tests.memory_channel import PORTS, MemoryLink
+from tests.support.fakes.memory_channel import PORTS, MemoryLink
 
 #: The virtual address that a standby advertises for each of its listeners. Ports are never reused.
 _virtual_addresses: dict[str, str] = {}

@@ -26,7 +26,7 @@ from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_of
 from tests.fleet.replication import audit_entries, create_policy, policies, stream_heads
 from tests.process.console.consoles import text_of
-from tests.small_disk import MIB
+from tests.support.small_disk import MIB
 
 _RENDERER = Renderer()
 

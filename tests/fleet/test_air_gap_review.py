@@ -26,7 +26,6 @@ from souverix.node.updates.updater import CallResult
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import controller_pb2, policy_pb2
-from tests.archives import tar_of
 from tests.fleet.applications import Application
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
@@ -39,8 +38,9 @@ from tests.fleet.replication import (
     update_policy,
 )
 from tests.fleet.sites import Daemon, Sites
-from tests.signers import Signer
-from tests.small_disk import MIB
+from tests.support.builders.archives import tar_of
+from tests.support.builders.signers import Signer
+from tests.support.small_disk import MIB
 
 STRATEGY = {"maxUnavailable": 10, "soakTime": "10s"}
 

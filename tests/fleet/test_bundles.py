@@ -14,7 +14,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries, create_policy, only_peer, policies, stream_heads
-from tests.small_disk import MIB
+from tests.support.small_disk import MIB
 
 
 @pytest.fixture

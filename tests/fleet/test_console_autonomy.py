@@ -12,7 +12,7 @@ from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
 from tests.process.console.consoles import text_of
-from tests.slow_memory_link import SlowMemoryLink
+from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 
 def read_zone(fleet: Fleet, at: Controller | None = None, query: str = "") -> str:

@@ -19,7 +19,7 @@ from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import destroy, rebuild, replacement_token
 from tests.fleet.runtime import Host
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
-from tests.memory_channel import current_machine
+from tests.support.fakes.memory_channel import current_machine
 
 
 @pytest.fixture

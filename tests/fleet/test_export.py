@@ -22,8 +22,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, export_pb2, node_pb2
 from tests.fleet.exporter import ExporterHost
 from tests.fleet.fleet import RECONNECT_TIME_S, TRUST_DOMAIN, Controller, Fleet
-from tests.memory_channel import current_machine
-from tests.memory_kafka import MemoryKafka, Outcome
+from tests.support.fakes.memory_channel import current_machine
+from tests.support.fakes.memory_kafka import MemoryKafka, Outcome
 
 #: Time for an exporter to notice a failure, retry, and complete a snapshot.
 RECOVERY_TIME_S = 20

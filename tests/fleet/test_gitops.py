@@ -11,7 +11,7 @@ import yaml
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.sites import Daemon, Sites
-from tests.signers import Signer
+from tests.support.builders.signers import Signer
 
 ONE = {"maxUnavailable": 1, "soakTime": "10s"}
 LAB = {"waves": [{"name": "lab", "nodeFilter": "id = lab"}], "soakTime": "10s"}

@@ -9,8 +9,8 @@ from controller.pki.key_store import KeyStore
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.files import TrustFiles, write_ca
 from souverix.trust.keys import to_pem
-from tests.certificates import authority_below
 from tests.fleet.fleet import Fleet
+from tests.support.builders.certificates import authority_below
 
 
 def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet: Fleet) -> None:

@@ -15,7 +15,7 @@ from souverix.v1 import controller_pb2
 from tests.fleet.fleet import ADMIN, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_policy, only_peer
 from tests.fleet.runtime import Host, Output, run_command
-from tests.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins
 
 
 def files_on(host: Host) -> dict[Path, bytes]:

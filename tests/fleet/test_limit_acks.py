@@ -12,9 +12,9 @@ from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.rpc.history import HistoryReader
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2
-from tests.components import APP
 from tests.fleet.applications import Application, Applications, limit_load
 from tests.fleet.fleet import Controller, Fleet
+from tests.support.builders.components import APP
 
 
 def set_limit(at: Controller, domain: str, maximum: int) -> None:

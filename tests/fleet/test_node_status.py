@@ -17,7 +17,7 @@ from tests.fleet.console import console_page
 from tests.fleet.exporter import ExporterHost
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.runtime import Hardware
-from tests.memory_kafka import MemoryKafka
+from tests.support.fakes.memory_kafka import MemoryKafka
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 #: Long enough to detect any outage. Ages are then displayed as "2m".

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.fleet.fleet import LOOPBACK, RECONNECT_TIME_S, Controller, Fleet
-from tests.memory_channel import PORTS
-from tests.tokens import ISSUER, PROVIDER, Provider
+from tests.support.fakes.memory_channel import PORTS
+from tests.support.fakes.tokens import ISSUER, PROVIDER, Provider
 
 KIND = "OIDC_AUDIENCE_SHARED"
 

@@ -20,7 +20,7 @@ from tests.fleet.replication import (
     update_policy,
 )
 from tests.process.console.consoles import text_of
-from tests.slow_memory_link import SlowMemoryLink
+from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 
 def test_conflicting_writes_converge_and_the_losing_value_can_be_restored(fleet: Fleet) -> None:

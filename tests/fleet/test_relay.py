@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from souverix.v1 import node_pb2
 from tests.fleet.fleet import Fleet
-from tests.stored_reports import last_buffered_report, last_logged_report
+from tests.support.stored_reports import last_buffered_report, last_logged_report
 
 
 def test_nodes_behind_a_relay_are_live_and_run_commands(fleet: Fleet) -> None:

@@ -14,7 +14,7 @@ from souverix.v1 import command_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, 
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries
 from tests.fleet.runtime import Host
-from tests.memory_channel import Call
+from tests.support.fakes.memory_channel import Call
 
 
 def last_replay(controller: Controller) -> Any:

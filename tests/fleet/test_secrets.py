@@ -9,12 +9,12 @@ import pytest
 
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import audit_pb2, conflict_pb2, drift_pb2, enrollment_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.components import app_of, app_state
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.node_config import config_file, config_of
 from tests.fleet.runtime import Host
 from tests.fleet.snapshots import read_snapshot
 from tests.process.secret_search import files_with, shows
+from tests.support.builders.components import app_of, app_state
 from tools.lab.stubs import Stub
 
 TOKEN, PASSWORD, REPLACEMENT = ("one for all of them", "correct horse battery", "staple it to the wall")

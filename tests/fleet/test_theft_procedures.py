@@ -16,7 +16,7 @@ from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
-from tests.operator_shell import commands_on
+from tests.support.processes.operator_shell import commands_on
 
 
 def follow_guide(fleet: Fleet, section: str, since: str, stolen: Controller, *sites: Controller) -> str:

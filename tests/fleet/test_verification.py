@@ -14,7 +14,6 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.verification import PeerVerification
 from federation.writes.receipt import Receipt
 from souverix.v1 import attention_pb2, controller_pb2, verification_pb2
-from tests.divergence import merge_bug, ranking_bug
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replacement import destroy, replacement_token
 from tests.fleet.replication import (
@@ -25,6 +24,7 @@ from tests.fleet.replication import (
     policies,
     update_policy,
 )
+from tests.support.divergence import merge_bug, ranking_bug
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 ROUND_S = 70

@@ -13,7 +13,7 @@ from typing import Any
 import controller
 import federation
 from tests.fleet.runtime import Host
-from tests.memory_channel import current_machine
+from tests.support.fakes.memory_channel import current_machine
 
 PACKAGES = tuple(str(Path(package.__path__[0])) for package in (controller, federation))
 

@@ -27,7 +27,7 @@ from souverix.trust.agent_proofs import (
 )
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 
 NODE, SOURCE, RUN, CONTROLLER = "n1", "s1", "r1", "edge-zone-a1-control"
 TOKEN, NONCE = b"t" * 16, b"n" * 32

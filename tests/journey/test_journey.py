@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from tests import forked_programs
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab import federation as local_federation
 from tools.lab.waiting import DEADLINE_S, wait_until
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import OPERATOR
 from tools.lab.waiting import DEADLINE_S

@@ -16,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Self
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from tests import tokens
+from tests.support.fakes import tokens
 
 CLIENT = "souverix-console"
 SECRET = "the console's own"

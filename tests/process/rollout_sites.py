@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Site, new_site
+from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 
 TO_2 = ("--version", "app=2.0")

@@ -34,7 +34,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.channels import open_blocking_channel
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation

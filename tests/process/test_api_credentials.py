@@ -20,11 +20,11 @@ from souverix.trust.ca import issue_time
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
-from tests.operator_shell import commands_on
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
-from tests.processes import free_port
-from tests.tokens import AUDIENCE, ISSUER, Provider
+from tests.support.fakes.tokens import AUDIENCE, ISSUER, Provider
+from tests.support.processes.operator_shell import commands_on
+from tests.support.processes.starter import free_port
 from tools.docs.sources import ROOT
 from tools.lab.federation import LocalFederation
 from tools.lab.processes import TOOLS

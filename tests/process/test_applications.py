@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Node, Site, new_site
-from tests.tar_releases import application
+from tests.support.builders.tar_releases import application
+from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import eventually, wait_until
 

@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from controller.main import EXIT_TEMPFAIL
 from souverix.console.main import main as console_main
 from souverix.trust.identity import Kind
-from tests import forked_programs
-from tests.processes import free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import free_port
 from tests.unit.console.settings_files import write_settings
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP, pack
-from tests.small_disk import MIB
+from tests.support.small_disk import MIB
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import eventually

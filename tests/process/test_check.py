@@ -14,7 +14,7 @@ import pytest
 
 from controller.main import EXIT_CONFIG
 from souverix.trust.identity import Kind
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from souverix.trust.identity import Kind
-from tests import forked_programs
-from tests.processes import free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import free_port
 from tools.lab.certificates import LocalCertificates
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy

@@ -12,8 +12,8 @@ from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from tests.contract.log_steps import NewLog
 from tests.contract.suite import StoredLogContract
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from controller.eventlog.etcd.access import EtcdAccess, TlsFiles
 from controller.eventlog.etcd.client import Etcd, put
 from controller.eventlog.etcd_log import EtcdLog
 from tests.process.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, read_all
-from tests.processes import ProcessStarter
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.waiting import until
 
 RUN_UNTIL_KILLED = """

@@ -27,9 +27,9 @@ from controller.eventlog.port import CommitAt
 from controller.scheduling.tasks import get_task_error
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, PREFIX, TTL_S, follow_until, opened, read_all
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.waiting import until
 
 QUOTA_BYTES = 64 * 1024 * 1024

@@ -20,9 +20,9 @@ from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, TTL_S, follow_until, opened, read_all, until_stored
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 

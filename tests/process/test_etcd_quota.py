@@ -13,9 +13,9 @@ import pytest
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import SpaceExceeded
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, use_up_quota
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 
 QUOTA_BYTES = 4 * 1024 * 1024
 

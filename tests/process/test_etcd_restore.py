@@ -16,9 +16,9 @@ from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
 from souverix.v1.policy_pb2_grpc import PolicyServiceStub
 from tests.contract.restore import RestoreContract, RunningReplica, Start, write
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, PREFIX
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import eventually, until

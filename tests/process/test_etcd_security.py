@@ -23,10 +23,10 @@ from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import CommitAt
 from controller.replica.configured_log import open_store
-from tests.etcd_process import EtcdProcess
 from tests.process.controller.installing import init
 from tests.process.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, follow_until, read_all
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.waiting import until
 
 VALID_FOR = datetime.timedelta(hours=1)

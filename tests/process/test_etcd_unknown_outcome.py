@@ -11,9 +11,9 @@ import pytest
 from controller.eventlog import etcd_log
 from controller.eventlog.errors import Fenced, LogUnavailable, OutcomeUnknown
 from controller.eventlog.etcd import connection
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, until_stored
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 

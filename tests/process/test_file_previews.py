@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.archives import tar_of
-from tests.forked_programs import CONSTANTS
 from tests.process.updated_nodes import TOP, Node, Rollout, Site, new_site
+from tests.support.builders.archives import tar_of
+from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import wait_until
 

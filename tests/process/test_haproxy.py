@@ -8,7 +8,7 @@ import pytest
 
 from tests.conftest import find_program
 from tests.process.ctl import Ctl
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -28,10 +28,10 @@ from souverix.trust.evidence.keys import is_supported
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.forked_programs import CONSTANTS
-from tests.operator_shell import commands_on
 from tests.process.ctl import Ctl, run_controller
-from tests.softhsm import PIN, SoftHsm, halted_module, softhsm_in
+from tests.support.processes.forked_programs import CONSTANTS
+from tests.support.processes.operator_shell import commands_on
+from tests.support.processes.softhsm import PIN, SoftHsm, halted_module, softhsm_in
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.ctl import Ctl
-from tests.stir import Credentials
+from tests.support.builders.stir import Credentials
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until

@@ -10,9 +10,9 @@ import pytest
 
 from controller.install.join import wait_until_in_sync
 from souverix.join.token import read_token_options
-from tests import forked_programs
 from tests.process.ctl import Ctl, run_controller
-from tests.processes import free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until

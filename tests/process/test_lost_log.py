@@ -13,8 +13,8 @@ import pytest
 
 from controller.replica.continuity import get_witness_file
 from souverix.v1 import controller_pb2
-from tests import forked_programs
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until

@@ -24,8 +24,8 @@ from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import lock_data_dir, open_log, open_store
 from controller.replica.continuity import get_witness_file, open_log_and_check_continuity
 from tests.contract.log_steps import append_all, read_all
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.harness import config_of
 
 COMMITS = [b"%d" % number for number in range(2 * BATCH_COMMITS + 10)]

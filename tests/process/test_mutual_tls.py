@@ -24,8 +24,8 @@ from souverix.trust.files import TrustFiles, read_ca, write_identity, write_root
 from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import attention_pb2, audit_pb2, connectivity_pb2, controller_pb2, node_pb2, revocation_pb2
-from tests import forked_programs
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
+from tests.support.processes import forked_programs
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.channels import open_channel, served_certificate
 from tools.lab.clients import PRINCIPAL, Clients, reason_of

@@ -21,8 +21,8 @@ from controller.replica import log_freshness
 from controller.replica.genesis import create_genesis
 from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.clients import reason_of
 from tools.lab.stubs import Stub
 from tools.lab.tcp_proxy import TcpProxy

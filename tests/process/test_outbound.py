@@ -12,7 +12,7 @@ import pytest
 
 from souverix.v1 import lifecycle_pb2, node_pb2
 from tests.process.ctl import Ctl
-from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tests.support.fakes.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -24,9 +24,9 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, controller_pb2, payload_pb2
 from tests.process.ctl import Ctl
-from tests.processes import accepts_connections
-from tests.small_disk import MIB, SmallDisk, may_mount
-from tests.tar_releases import release
+from tests.support.builders.tar_releases import release
+from tests.support.processes.starter import accepts_connections
+from tests.support.small_disk import MIB, SmallDisk, may_mount
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -12,11 +12,11 @@ import pytest
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
-from tests.archives import tar_of
 from tests.process.console.consoles import console_of
 from tests.process.ctl import Ctl
-from tests.signers import Signer, pins
-from tests.tar_releases import application
+from tests.support.builders.archives import tar_of
+from tests.support.builders.signers import Signer, pins
+from tests.support.builders.tar_releases import application
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until

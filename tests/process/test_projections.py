@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests import forked_programs
 from tests.process.updated_nodes import TOP, Node, new_site
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import wait_until
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.process.ctl import Ctl
-from tests.stored_reports import last_buffered_report, last_logged_report
+from tests.support.stored_reports import last_buffered_report, last_logged_report
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -14,9 +14,9 @@ from souverix.client import Client, ClientError
 from souverix.formatting import format_availability
 from souverix.v1 import attention_pb2, replica_pb2
 from tests.conftest import find_program
-from tests.etcd_process import EtcdProcess
 from tests.process.ctl import Ctl, run_controller
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

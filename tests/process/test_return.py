@@ -10,7 +10,7 @@ import pytest
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -18,9 +18,9 @@ import pytest
 from souverix.node.relay.enrollment import MAX_PROXIED
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
-from tests import forked_programs
 from tests.process.ctl import Ctl
-from tests.processes import accepts_connections, free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import accepts_connections, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy

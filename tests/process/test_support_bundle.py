@@ -17,7 +17,7 @@ from controller.pki.key_store import KeyStore
 from controller.pki.signing_keys import SigningKeys
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.trust.identity import Kind
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import wait_until

@@ -18,7 +18,7 @@ from controller.telemetry import catalogue
 from souverix.node import telemetry as agent_telemetry
 from tests.process.ctl import Ctl
 from tests.process.otlp_receiver import OtlpReceiver, SeenSpan
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy

@@ -23,9 +23,9 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.files import Credentials, TrustFiles, write_identity
 from souverix.trust.identity import Kind
 from souverix.v1 import lifecycle_pb2, node_pb2
-from tests import forked_programs
-from tests.forked_programs import CONSTANTS
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
+from tests.support.processes.forked_programs import CONSTANTS
 from tests.unit.tpm.certificate_shapes import EK, Certified
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation

@@ -25,8 +25,8 @@ from souverix.client.errors import ClientError
 from souverix.payloads.limited_link import read_usage
 from souverix.v1 import audit_pb2
 from souverix.v1.tunnel_pb2 import ReadLogsRequest
-from tests import forked_programs
 from tests.process.ctl import Ctl, Printed
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.processes import free_port

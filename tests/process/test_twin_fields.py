@@ -13,9 +13,9 @@ import pytest
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.release_statements import sign_envelope
 from souverix.v1 import node_pb2
-from tests.archives import tar_of
 from tests.process.ctl import Ctl
-from tests.signers import Signer, pins
+from tests.support.builders.archives import tar_of
+from tests.support.builders.signers import Signer, pins
 from tests.unit.controller.features.supply.signers import provenance
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation

@@ -18,7 +18,7 @@ from souverix.trust.files import ROOTS_FILE
 from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, audit_pb2, options_pb2, policy_pb2
 from tests.process.ctl import Ctl
-from tests.tokens import AUDIENCE, ISSUER, Provider
+from tests.support.fakes.tokens import AUDIENCE, ISSUER, Provider
 from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -30,10 +30,10 @@ from federation.writes.stream_revocation import streams_in_subtree
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
-from tests.federation_fixture import MemoryController, genesis_of, read_on
-from tests.federation_store import MemoryStore, contents
 from tests.scenarios import words
 from tests.scenarios.controllers import Controller, Output, connect
+from tests.support.fakes.federation_fixture import MemoryController, genesis_of, read_on
+from tests.support.fakes.federation_store import MemoryStore, contents
 from tests.unit.federation.sealed_tree import decide
 
 USER = "user:ann"

@@ -22,9 +22,9 @@ from federation.writes.placement import copy_late_writes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
-from tests.federation_fixture import MemoryController, read_on
 from tests.scenarios import words
 from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
+from tests.support.fakes.federation_fixture import MemoryController, read_on
 from tests.unit.federation.session_wire import Side, exchange
 
 T = TypeVar("T")

@@ -22,9 +22,9 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.federation_fixture import read_on
 from tests.simulation.network import DOWN, UP, Connection
 from tests.simulation.world import InvariantViolated
+from tests.support.fakes.federation_fixture import read_on
 
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica

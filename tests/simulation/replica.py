@@ -23,13 +23,13 @@ from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
-from tests.federation_fixture import read_on
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.world import InvariantViolated
+from tests.support.fakes.federation_fixture import read_on
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller

@@ -28,12 +28,12 @@ from federation.writes.receipt import Receipt
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
-from tests.examples import seeds
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER, signer_of
 from tests.simulation.mix import SHARES
 from tests.simulation.run import play
+from tests.support.examples import seeds
 
 NOW_MS = 1_900_000_000_000
 

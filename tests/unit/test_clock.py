@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from controller.scheduling.steady_clock import boot_clock_ms, utc_now, wall_clock_ms
-from tests.clock import Clock, virtual_clock
+from tests.support.clock import Clock, virtual_clock
 
 DAY_S = 86_400
 

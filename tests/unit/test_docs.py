@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.command_lines import misused
-from tests.operator_shell import commands_on
+from tests.support.command_lines import misused
+from tests.support.processes.operator_shell import commands_on
 from tools.docs import errors, log_lines
 from tools.docs.commands import PROGRAMS
 from tools.docs.sources import DOCS, ROOT, explanations

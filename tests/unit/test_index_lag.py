@@ -19,7 +19,7 @@ from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.index_lag import PENDING_NODES_METADATA
 from souverix.v1 import advice_pb2, artifact_pb2, attention_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.leftovers import MAX_KEPT_BYTES, delete_large_files
+from tests.support.leftovers import MAX_KEPT_BYTES, delete_large_files
 
 
 def test_leaked_connection_reports_where_it_was_opened() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from souverix.node.logs import EventFormatter
 from souverix.tasks import restart_on_failure, spawn
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -33,8 +33,8 @@ from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.truth import PARENTS, NodeState
 from tests.fleet.ground_truth.world import NO_ANSWER, World
 from tests.fleet.replication import create_policy, policies
-from tests.memory_channel import current_machine
 from tests.process.secret_search import files_with
+from tests.support.fakes.memory_channel import current_machine
 from tools.lab.stubs import Stub
 
 MARKER = re.compile(r"thief-\d+")

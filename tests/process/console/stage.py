@@ -33,11 +33,11 @@ from souverix.v1 import (
     rollout_pb2,
     vulnerability_pb2,
 )
-from tests import forked_programs
-from tests.advisories import affected, record
-from tests.feeds import archive_of
 from tests.process.console.consoles import Person, http_client
 from tests.process.ctl import Ctl
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import archive_of
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy

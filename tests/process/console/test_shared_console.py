@@ -19,7 +19,7 @@ from souverix.trust.identity import Kind
 from tests.process.console.consoles import fields_in, http_client, wait_for_update
 from tests.process.ctl import Ctl
 from tests.process.oidc_provider import CLIENT, SECRET, OidcProvider
-from tests.processes import accepts_connections
+from tests.support.processes.starter import accepts_connections
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port

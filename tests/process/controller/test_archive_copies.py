@@ -14,7 +14,7 @@ from obstore.store import from_url
 
 from controller.config.history import HistorySection
 from controller.scheduling.steady_clock import wall_clock_ms
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept
 from tests.unit.controller.replica.compacting import Compacting, leader, small_segments
 from tools.lab.waiting import DEADLINE_S

@@ -11,8 +11,8 @@ from controller.eventlog.etcd_layout import KeyLayout
 from controller.eventlog.etcd_log import EtcdLog
 from controller.fleet.audit.entries import write_audit
 from souverix.v1 import audit_pb2, stream_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.unlinked_federation import federation_in
 

@@ -14,7 +14,7 @@ from controller.features.supply.payloads import PayloadMethods
 from souverix.payloads.errors import PayloadNotFound
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, payload_pb2
-from tests.tar_releases import release
+from tests.support.builders.tar_releases import release
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
 

@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 from tests.process.ctl import run_controller
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.docs.sources import ROOT
 from tools.lab.waiting import DEADLINE_S
 

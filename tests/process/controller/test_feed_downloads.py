@@ -13,7 +13,7 @@ from controller.scheduling.steady_clock import utc_now
 from controller.telemetry.catalogue import FEED_AGE
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 from tests.unit.controller.features.advisories.feeds.feed_items import items_say
 from tests.unit.controller.features.advisories.feeds.invented import archive
 from tests.unit.controller.linked_federation import tree_in

@@ -10,7 +10,7 @@ import pytest
 
 from controller.rpc import health_listener
 from controller.rpc.health_listener import MAX_CONNECTIONS, HealthListener, passes_check
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 
 
 async def _passing(address: str) -> list[str]:

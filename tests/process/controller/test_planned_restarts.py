@@ -13,9 +13,9 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.client.rollouts import describe_restart
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, payload_pb2, policy_pb2
-from tests.archives import tar_of
-from tests.components import APP, app, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.archives import tar_of
+from tests.support.builders.components import APP, app, running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served

@@ -23,7 +23,7 @@ from controller.auth.methods import API_MODULES
 from controller.main import EXIT_CONFIG, EXIT_TEMPFAIL, main
 from controller.replica.data_format import DATA_FORMAT
 from souverix.v1 import node_pb2
-from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
+from tests.support.processes.starter import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tests.unit.controller.root_files import ROOT, edit, genesis_that_is_none
 from tests.unit.controller.root_files import laid_out as laid_out
 from tools.lab.clients import Clients

@@ -20,10 +20,10 @@ from controller.features.attention.probes.credentials import check_provider_keys
 from controller.fleet.attention.rules import Severity
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.trust.tokens import MAX_KEYS_BYTES, ReloadedTokenKeys, TokenRules
-from tests.certificates import CertificateTree
-from tests.clock import Clock
 from tests.process.oidc_provider import OidcProvider
-from tests.tokens import AUDIENCE, PROVIDER
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock
+from tests.support.fakes.tokens import AUDIENCE, PROVIDER
 from tools.lab.waiting import until
 
 

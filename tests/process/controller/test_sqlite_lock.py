@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from controller.eventlog.sqlite_log import SqliteLog
-from tests.processes import ProcessStarter
+from tests.support.processes.starter import ProcessStarter
 
 NONCE = bytes(range(16))
 PATIENCE_S = 60.0

@@ -11,7 +11,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from federation.events.aspects import NODE_SPEC
 from souverix.v1 import node_pb2
-from tests.federation_store import contents
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.conftest import log as log
 from tests.unit.controller.readmodel.store.conftest import opened as opened
 from tests.unit.controller.readmodel.store.conftest import path as path

@@ -14,7 +14,7 @@ from souverix.trust.errors import KeyUnavailable, KeyUnreadable
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.release_statements import PrivateKey, sign_envelope
 from souverix.trust.keys import SigningKey, new_tls_key
-from tests.softhsm import PIN, SoftHsm, halted_module
+from tests.support.processes.softhsm import PIN, SoftHsm, halted_module
 
 
 def test_every_key_type_can_sign_and_is_not_extractable(hsm: SoftHsm) -> None:

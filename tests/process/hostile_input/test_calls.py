@@ -23,8 +23,8 @@ from souverix.v1 import (
     policy_pb2,
     signing_key_pb2,
 )
-from tests.components import app
 from tests.process.hostile_input.conftest import ROOT, Attacked
+from tests.support.builders.components import app
 from tools.lab.clients import PRINCIPAL, reason_of
 from tools.lab.waiting import DEADLINE_S
 

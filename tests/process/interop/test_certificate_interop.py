@@ -20,8 +20,8 @@ from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind, get_node_server_name
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.trust.lineage import MAX_RENEWED_FROM
-from tests.certificates import TRUST_DOMAIN, CertificateTree
 from tests.conftest import find_program
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree
 from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import DEADLINE_S
 

@@ -12,7 +12,7 @@ from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
-from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, authority_below
 
 
 def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:

@@ -23,7 +23,7 @@ from souverix.payloads.files import MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks
 from souverix.payloads.rebuilder import find_delta_bases
 from souverix.trust.documents import sha256_digest
 from souverix.v1.payload_pb2 import Delta
-from tests.tar_releases import release, tar_of
+from tests.support.builders.tar_releases import release, tar_of
 from tools.lab.waiting import until
 
 OLD, NEW, NEXT = map(release, (1, 2, 3))

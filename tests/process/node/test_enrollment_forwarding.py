@@ -9,7 +9,7 @@ import pytest
 
 from souverix.node.relay import enrollment
 from souverix.node.relay.enrollment import EnrollmentTunnel
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tools.lab.waiting import until
 
 

@@ -15,8 +15,8 @@ from souverix.node.updates.installation import Installation, ReleaseSetups
 from souverix.node.work.wiping import StoredWipeOrder, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tools.lab.waiting import until
 
 

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.conftest import find_program
-from tests.monitoring import MONITORING, RULES
+from tests.support.monitoring import MONITORING, RULES
 
 
 def test_prometheus_accepts_the_rules_and_alerts_when_it_should() -> None:

@@ -17,7 +17,7 @@ from souverix.telemetry.port import Metric
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
 from tests.process.otlp_receiver import OtlpReceiver
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tools.lab.waiting import wait_until
 
 WAIT_S = 30.0

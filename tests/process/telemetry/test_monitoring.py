@@ -12,8 +12,8 @@ import yaml
 from controller.telemetry.catalogue import METRICS
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
-from tests.monitoring import DASHBOARD, RULES, queries_in, record_all, scrape
-from tests.processes import free_port
+from tests.support.monitoring import DASHBOARD, RULES, queries_in, record_all, scrape
+from tests.support.processes.starter import free_port
 
 #: Names of metrics and labels in a query. Text in quotes is a value.
 NAMES = re.compile(r'"[^"]*"|\b((?:souverix|rpc|process|error)_\w+)')

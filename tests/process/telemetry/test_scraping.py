@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from souverix.telemetry.scraping import MAX_CONNECTIONS, ScrapeServer
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 
 
 @pytest.fixture

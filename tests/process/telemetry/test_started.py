@@ -14,7 +14,7 @@ from souverix.telemetry.port import NO_SPAN, NOOP_TELEMETRY, Metric, TelemetryUn
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
 from tests.process.otlp_receiver import OtlpReceiver
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 
 
 def test_disabled_telemetry_creates_no_spans_but_propagates_context() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.confinement import confined
+from tests.support.confinement import confined
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from tests.forked_programs import run, start_process
+from tests.support.processes.forked_programs import run, start_process
 from tools.lab.waiting import wait_until
 
 

@@ -11,7 +11,7 @@ import pytest
 from google.rpc import code_pb2, status_pb2
 from grpc_status import rpc_status
 
-from tests.memory_channel import MemoryChannel, MemoryServer
+from tests.support.fakes.memory_channel import MemoryChannel, MemoryServer
 
 
 class Handlers:

@@ -14,8 +14,8 @@ import pytest
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.confinement import use_memory_grpc
+from tests.support.builders.certificates import CertificateTree
+from tests.support.confinement import use_memory_grpc
 from tools.lab.channels import open_channel
 
 Call = Callable[[ClientTls | None], Awaitable[bytes]]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import ProcessStarter, accepts_connections, free_port
+from tests.support.processes.starter import ProcessStarter, accepts_connections, free_port
 
 LISTEN = "import http.server, sys; http.server.test(port=int(sys.argv[1]), bind='127.0.0.1')"
 STUBBORN = (
@@ -51,7 +51,7 @@ def test_restarted_process_has_a_separate_log(start_process: ProcessStarter) -> 
 
 
 def test_paused_and_unresponsive_processes_are_cleaned_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.processes.STOP_WITHIN_S", 0.2)
+    monkeypatch.setattr("tests.support.processes.starter.STOP_WITHIN_S", 0.2)
     starter = ProcessStarter(tmp_path)
     paused = starter("paused", [sys.executable, "-c", SLEEP])
     deaf = starter("deaf", [sys.executable, "-c", STUBBORN])

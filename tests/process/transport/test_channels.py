@@ -17,7 +17,7 @@ from souverix.trust.ca import IssuingCa
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tools.lab.channels import open_channel, served_certificate
 
 METHOD = "/trust.Test/Who"

@@ -22,7 +22,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tools.lab.http_proxy import HttpProxy
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until

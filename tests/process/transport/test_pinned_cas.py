@@ -20,7 +20,7 @@ from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_identity, write_roots
 from souverix.trust.identity import Kind
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 
 REPLACED = "replaced by a newer generation"
 

@@ -19,11 +19,11 @@ from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 from souverix.console.frame import STATIC
-from tests.confinement import confined
 from tests.fleet.console import console_client
 from tests.fleet.fleet import ADMIN, Fleet
 from tests.fleet.runtime import simulated_hosts
 from tests.process.console.windows import BARRIERS, opened
+from tests.support.confinement import confined
 from tools.lab.browser import PHONE, WIDE
 
 

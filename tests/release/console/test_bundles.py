@@ -12,7 +12,7 @@ from tests.process.console.consoles import showing
 from tests.process.console.windows import BARRIERS, opened
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
-from tests.small_disk import MIB
+from tests.support.small_disk import MIB
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 

@@ -13,7 +13,7 @@ from souverix.v1 import domain_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
 from tests.release.console.in_process import assert_accessible, expect_shown
-from tests.slow_memory_link import SlowMemoryLink
+from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,7 +15,6 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from souverix.trust.identity import Kind
-from tests import forked_programs
 from tests.process.console.stage import (
     CONTESTED,
     CRANE,
@@ -32,6 +31,7 @@ from tests.process.console.stage import (
 )
 from tests.process.console.windows import opened
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
 from tools.lab.waiting import wait_until
 
 #: A step is a click that leads to another page, or sends a form.

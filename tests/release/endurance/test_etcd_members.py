@@ -21,10 +21,10 @@ from grpc_status import rpc_status
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.internal.v1 import event_pb2
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import NONCE, read_all, use_up_quota
 from tests.process.policy_load import PolicyLoad, all_policies
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.clients import STEADY_LEASE_TTL_S, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -12,7 +12,7 @@ from controller.config.file import load_config
 from controller.pki.key_store import KeyStore, ca_to_pem
 from controller.replica.configured_log import read_membership
 from tests.process.ctl import Ctl, Printed, run_controller
-from tests.softhsm import SoftHsm
+from tests.support.processes.softhsm import SoftHsm
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import OPERATOR, DomainPlan
 from tools.lab.processes import free_port

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 
 from souverix.node.helm.objects import Object
-from tests.api_server import TOKEN
+from tests.support.processes.api_server import TOKEN
 from tests.unit.node.updaters.calling import write_config
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
-from tests.processes import ProcessStarter
 from tests.release.helm.cluster import Cluster, write_kubeconfig
 from tests.release.helm.sites import Site
+from tests.support.processes.api_server import TOKEN, start_api_server
+from tests.support.processes.starter import ProcessStarter
 
 CONTROLLERS = "deployment,replicaset,statefulset,daemonset,job,horizontalpodautoscaling,clusterrole-aggregation"
 

@@ -10,8 +10,8 @@ import json
 import pytest
 
 from souverix.node.helm.objects import Object
-from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.release.helm.sites import WITHIN_S, Site
+from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.unit.node.updaters.calling import Target, write_config
 from tools.lab.waiting import wait_until
 

@@ -9,10 +9,10 @@ import gzip
 import json
 
 from souverix.node.helm.objects import with_metadata
-from tests.api_server import TENANT
-from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.release.helm.cluster import write_kubeconfig
 from tests.release.helm.sites import WITHIN_S, Site
+from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
+from tests.support.processes.api_server import TENANT
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 

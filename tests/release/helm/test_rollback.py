@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kubernetes_objects import resource, workload
 from tests.release.helm.sites import Site
+from tests.support.builders.kubernetes_objects import resource, workload
 
 
 @pytest.mark.parametrize("is_rollback", [True, False], ids=["rollback", "fixed release"])

@@ -6,8 +6,8 @@ The docstrings state behaviour that was observed by running Helm 4.2.0 against K
 from __future__ import annotations
 
 from souverix.node.helm.objects import Object, with_metadata
-from tests.kubernetes_objects import job, resource, trunk, trunk_crd, workload
 from tests.release.helm.sites import Site
+from tests.support.builders.kubernetes_objects import job, resource, trunk, trunk_crd, workload
 
 
 def as_hook(item: Object, event: str = "pre-install,pre-upgrade") -> Object:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
-from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
-from tests.small_disk import may_mount
+from tests.support.processes.machine import Machine
+from tests.support.processes.remote_hosts import OPERATOR, built_packages, remote_hosts
+from tests.support.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1800)

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine, Network
-from tests.operator_shell import OperatorShell
-from tests.remote_hosts import OPERATOR, built_packages, remote_hosts
-from tests.small_disk import may_mount
+from tests.support.processes.machine import Machine, Network
+from tests.support.processes.operator_shell import OperatorShell
+from tests.support.processes.remote_hosts import OPERATOR, built_packages, remote_hosts
+from tests.support.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
-from tests.operator_shell import OperatorShell, commands_on
-from tests.remote_hosts import OPERATOR, remote_hosts
+from tests.support.processes.machine import Machine
+from tests.support.processes.operator_shell import OperatorShell, commands_on
+from tests.support.processes.remote_hosts import OPERATOR, remote_hosts
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)

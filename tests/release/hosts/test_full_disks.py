@@ -16,7 +16,7 @@ import pytest
 from souverix.node.errors import DiskUnwritable
 from souverix.node.storage.statedir import RESERVED_BYTES, Database, StateDir
 from souverix.v1 import attention_pb2, command_pb2, node_pb2
-from tests.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
+from tests.support.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

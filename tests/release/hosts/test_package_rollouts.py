@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.machine import Machine
 from tests.process.rollout_sites import TO_2
 from tests.process.rollout_sites import federation as federation
 from tests.process.rollout_sites import site as site
 from tests.process.shipped_updaters import PACKAGES, updater_behind
 from tests.process.updated_nodes import Site
-from tests.small_disk import may_mount
+from tests.support.processes.machine import Machine
+from tests.support.small_disk import may_mount
 
 
 def test_grouped_packages_are_rolled_back_and_undone_together(site: Site) -> None:

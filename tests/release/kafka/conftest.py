@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 
 from souverix.export.kafka import ConfluentConnection
 from souverix.export.settings import KafkaSection
-from tests.certificates import CertificateTree
 from tests.release.kafka.topics import PASSWORD, SOURCE, Connect
+from tests.support.builders.certificates import CertificateTree
 from tools.lab.kafka import JARS, KafkaCluster
 
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from souverix.trust.identity import Kind
 from souverix.v1.access_pb2 import CreateRoleBindingRequest, RoleBindingSpec
-from tests.monitoring import scrape
-from tests.processes import ProcessStarter, RunningProcess, free_port
+from tests.support.monitoring import scrape
+from tests.support.processes.starter import ProcessStarter, RunningProcess, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.kafka import KafkaCluster
 

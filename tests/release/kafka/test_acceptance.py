@@ -16,9 +16,9 @@ from google.protobuf import descriptor_pool, json_format, message_factory
 from souverix.client import Client
 from souverix.v1 import audit_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.process.ctl import Ctl
-from tests.processes import ProcessStarter
 from tests.release.kafka.exporters import RECOVERY_TIMEOUT_S, Exporters, grant_auditor_role
 from tests.release.kafka.topics import consume
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
 from tools.lab.kafka import KafkaCluster

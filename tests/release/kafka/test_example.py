@@ -9,8 +9,8 @@ from pathlib import Path
 
 from souverix.export.port import Record
 from souverix.v1.node_pb2 import Node
-from tests.processes import ProcessStarter, RunningProcess
 from tests.release.kafka.topics import Connect, create_encoder
+from tests.support.processes.starter import ProcessStarter, RunningProcess
 from tools.lab.kafka import KafkaCluster
 from tools.lab.waiting import eventually
 

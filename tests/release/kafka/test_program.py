@@ -11,9 +11,9 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewPartitions
 
 from souverix.v1.node_pb2 import CreateNodeRequest, NodeSpec
-from tests.processes import ProcessStarter
 from tests.release.kafka.exporters import RECOVERY_TIMEOUT_S, Exporters, grant_auditor_role
 from tests.release.kafka.topics import Connect, configure_topic, consume, wait_for_results
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.federation import LocalFederation
 from tools.lab.kafka import KafkaCluster
 from tools.lab.layout import DomainPlan

@@ -18,8 +18,8 @@ from souverix.export import kafka
 from souverix.export.port import KafkaFailure, Record, Topic
 from souverix.export.settings import SaslSection
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
 from tests.release.kafka.topics import PASSWORD, Connect, read_back, wait_for_results
+from tests.support.builders.certificates import CertificateTree
 from tools.lab.waiting import wait_until
 
 #: The ACLs that docs/use/kafka.md lists. Each applies to the names that start with the topic prefix.

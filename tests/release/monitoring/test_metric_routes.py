@@ -15,9 +15,9 @@ from souverix.node.telemetry import AGENT_METRICS, RELAY_METRICS
 from souverix.telemetry.settings import TelemetrySettings
 from souverix.telemetry.startup import start
 from tests.conftest import find_program
-from tests.monitoring import DASHBOARD, MONITORING, RULES, queries_in, record_all, scrape
 from tests.process.ctl import Ctl
-from tests.processes import ProcessStarter, free_port
+from tests.support.monitoring import DASHBOARD, MONITORING, RULES, queries_in, record_all, scrape
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, eventually

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.processes import ProcessStarter, RunningProcess, free_port
+from tests.support.processes.starter import ProcessStarter, RunningProcess, free_port
 
 #: The host's directories that make up the image.
 IMAGE = (

@@ -13,10 +13,10 @@ import pytest
 import yaml
 
 from tests.conftest import find_program
-from tests.machine import Machine
 from tests.release.hosts.updaters.containers import SETTINGS
-from tests.remote_hosts import built_packages
-from tests.small_disk import may_mount
+from tests.support.processes.machine import Machine
+from tests.support.processes.remote_hosts import built_packages
+from tests.support.small_disk import may_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)

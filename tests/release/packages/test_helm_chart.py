@@ -13,9 +13,9 @@ import yaml
 
 from controller.config.file import load_config
 from souverix.console.settings import load_settings
-from tests.api_server import TOKEN, start_api_server
 from tests.conftest import find_program
-from tests.processes import ProcessStarter
+from tests.support.processes.api_server import TOKEN, start_api_server
+from tests.support.processes.starter import ProcessStarter
 
 pytestmark = pytest.mark.timeout(300)
 

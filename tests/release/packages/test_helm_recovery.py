@@ -18,10 +18,10 @@ import yaml
 from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
 from tests.conftest import find_program
-from tests.operator_shell import commands_on
 from tests.process.ctl import Ctl, run_controller
-from tests.processes import ProcessStarter, RunningProcess, free_port
 from tests.release.packages.pods import Pod
+from tests.support.processes.operator_shell import commands_on
+from tests.support.processes.starter import ProcessStarter, RunningProcess, free_port
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

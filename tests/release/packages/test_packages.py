@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import find_program
-from tests.machine import Machine
-from tests.processes import free_port
-from tests.remote_hosts import BUILT, built_packages
+from tests.support.processes.machine import Machine
+from tests.support.processes.remote_hosts import BUILT, built_packages
+from tests.support.processes.starter import free_port
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-export", "souverix-node", "souverixctl")

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools import run_uv
 from tools.lab.waiting import DEADLINE_S
 

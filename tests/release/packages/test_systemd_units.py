@@ -14,7 +14,7 @@ import pytest
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
 from souverix.node.settings import parse_settings
-from tests.machine import Machine
+from tests.support.processes.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = ROOT / "deploy" / "systemd"

@@ -19,8 +19,8 @@ from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.advisories import affected, record
 from tests.conftest import find_program
+from tests.support.builders.advisories import affected, record
 from tools.lab.osv_scanner import sbom_of, scan, write_archive
 
 RECORDS = 200

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from souverix.payloads.platforms import oci_architecture
-from tests.images import Blobs
-from tests.machine import Machine
-from tests.operator_shell import DOCS, commands_on
 from tests.process.ctl import Ctl
-from tests.registry import Cosign, Registry
 from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
-from tests.small_disk import may_mount
+from tests.support.builders.images import Blobs
+from tests.support.processes.machine import Machine
+from tests.support.processes.operator_shell import DOCS, commands_on
+from tests.support.processes.registry import Cosign, Registry
+from tests.support.small_disk import may_mount
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan

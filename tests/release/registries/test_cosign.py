@@ -21,8 +21,8 @@ from souverix.trust.evidence.envelopes import (
     read_statement,
     simple_signing_document,
 )
-from tests.images import Blobs
-from tests.registry import Cosign, Registry, SignedImage
+from tests.support.builders.images import Blobs
+from tests.support.processes.registry import Cosign, Registry, SignedImage
 from tools.lab.layers import layer
 
 OTHER = "sha256:" + "0" * 64

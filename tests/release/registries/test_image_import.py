@@ -20,9 +20,9 @@ from souverix.cli.images.source import fallback_tag
 from souverix.formats import oci
 from souverix.trust.certificates import to_pem
 from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
-from tests.images import DOCKER_TYPES, Blobs
 from tests.process.ctl import Ctl
-from tests.registry import Cosign, Registry, SignedImage
+from tests.support.builders.images import DOCKER_TYPES, Blobs
+from tests.support.processes.registry import Cosign, Registry, SignedImage
 from tests.unit.controller.features.supply.signers import DAY_MS, DIGEST, Authority, enveloped, provenance, statement
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer

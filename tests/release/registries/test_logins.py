@@ -18,11 +18,11 @@ from souverix.cli.images.credentials import RegistryCredentials
 from souverix.cli.images.source import ImageReader, fallback_tag
 from souverix.client.errors import BadInput
 from souverix.formats import oci
-from tests.certificates import CertificateTree
 from tests.conftest import find_program
 from tests.process.cli.images.conftest import scripted as scripted
-from tests.processes import ProcessStarter
-from tests.registry import Registry, SignedImage
+from tests.support.builders.certificates import CertificateTree
+from tests.support.processes.registry import Registry, SignedImage
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.cli.images.auth_files import ALICE, entry, written
 from tests.unit.cli.images.conftest import _new_user as _new_user
 from tests.unit.cli.images.scripted_registry import Answer, Request, ScriptedRegistry

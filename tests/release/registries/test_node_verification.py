@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from souverix.node.updates.records import VerificationGrade
-from tests.signers import pinned, pins
+from tests.support.builders.signers import pinned, pins
 from tests.unit.node.updates.verifier_steps import OTHER, ask, grade_of, target
 
 

@@ -11,8 +11,8 @@ from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program
-from tests.images import Blobs
-from tests.registry import Registry, run
+from tests.support.builders.images import Blobs
+from tests.support.processes.registry import Registry, run
 from tools.lab.layers import layer
 
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"

@@ -21,8 +21,8 @@ from souverix.v1 import node_pb2
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import Rollout, pack
 from tests.release.vm.virtual_machine import HOST_ADDRESS, VirtualMachine
-from tests.remote_hosts import built_packages
-from tests.signers import Signer
+from tests.support.builders.signers import Signer
+from tests.support.processes.remote_hosts import built_packages
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until

@@ -1,6 +1,6 @@
 """A Debian 12 virtual machine with Secure Boot and a TPM, built from Debian's QEMU, OVMF and swtpm.
 
-Unlike `tests.machine.Machine`, it has its own firmware and kernel, so its boot is measured and a power cut discards
+Unlike `Machine`, it has its own firmware and kernel, so its boot is measured and a power cut discards
 unsynced writes. The CPU is emulated, so the host does not need KVM. Building the disk requires root on an amd64 host.
 """
 
@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tools.lab.processes import RunningProcess, find_program, start_process
 from tools.lab.waiting import wait_until
 

@@ -22,11 +22,11 @@ from federation.writes.stream_revocation import (
     streams_in_subtree,
 )
 from souverix.v1 import authority_pb2, revocation_pb2
-from tests.federation_fixture import read_on
 from tests.simulation import duties
 from tests.simulation.attention import confirm_membership, grant_key, require_rejoin_item
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
+from tests.support.fakes.federation_fixture import read_on
 
 PRINCIPAL = "user:administrator"
 

@@ -11,7 +11,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import CA_FILE, write_ca
 from souverix.trust.identity import Kind
 from souverix.v1 import receipt_pb2, revocation_pb2
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 

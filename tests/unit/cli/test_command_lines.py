@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.program import program
-from tests.command_lines import ANY, misused
+from tests.support.command_lines import ANY, misused
 
 ROOT = Path(__file__).resolve().parents[3]
 #: A call that mentions one of these names does not run `souverixctl`.
@@ -71,7 +71,12 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
 def test_arguments_in_slow_tests_are_valid() -> None:
     files = [
         path
-        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py"), *ROOT.glob("tests/release/**/*.py")]
+        for path in [
+            *ROOT.glob("tests/*.py"),
+            *ROOT.glob("tests/support/**/*.py"),
+            *ROOT.glob("tests/process/*.py"),
+            *ROOT.glob("tests/release/**/*.py"),
+        ]
         if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and path.parent.name != "console"
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]

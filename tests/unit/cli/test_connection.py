@@ -15,7 +15,7 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence, ctl
 

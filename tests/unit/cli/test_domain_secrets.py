@@ -17,7 +17,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.secret_messages import build_domain_key_message, endorse_key
 from souverix.trust.secret_values import decrypt_secrets, encryption_key_id
 from souverix.v1 import policy_pb2, secret_pb2
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 

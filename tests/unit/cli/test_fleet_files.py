@@ -16,7 +16,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.manual_changes import OWNER_LABEL
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 

@@ -10,7 +10,7 @@ import pytest
 from souverix.cli import suggestions, verbs
 from souverix.cli.kinds import KINDS
 from souverix.cli.program import program
-from tests.command_lines import misused
+from tests.support.command_lines import misused
 from tests.unit.cli.scripted import ctl
 from tools.docs.commands import contexts
 

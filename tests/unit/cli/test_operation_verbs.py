@@ -25,7 +25,7 @@ from souverix.v1 import (
     stream_pb2,
 )
 from souverix.v1.receipt_pb2 import WriteReceipt
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
 

@@ -21,7 +21,7 @@ from souverix.trust.documents import struct_to_document
 from souverix.trust.identity import Kind
 from souverix.trust.secret_values import decrypt_secrets
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2, reconnect_pb2
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 

@@ -14,7 +14,7 @@ from souverix.cli.output.table import EMPTY_CELL
 from souverix.cli.output.yaml_writer import dump_with_pyyaml, dump_yaml
 from souverix.cli.results import format_row, format_rows
 from souverix.v1 import node_pb2
-from tests.examples import examples
+from tests.support.examples import examples
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl
 

@@ -14,7 +14,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope, read_statement
 from souverix.trust.evidence.pins import apply_successions, read_pins
 from souverix.trust.evidence.release_statements import PrivateKey, read_release_statement
-from tests.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins
 from tests.unit.cli.scripted import Ran, ctl
 
 STATEMENT = ("create", "statement", "--component", "app", "--component-version", "2")

@@ -11,8 +11,8 @@ from controller.config.sections import AccessSection, AgentsSection, Connectivit
 from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import LINK_STATE
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
 from tools.lab.waiting import until
 

@@ -9,7 +9,7 @@ import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from souverix.v1 import node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import report, root_served
 

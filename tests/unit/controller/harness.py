@@ -33,9 +33,9 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.certificates import CertificateTree
-from tests.clock import Clock
-from tests.federation_fixture import ROOT, genesis_of
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock
+from tests.support.fakes.federation_fixture import ROOT, genesis_of
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub

@@ -26,8 +26,8 @@ from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.handshake import VERSIONS
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import domain_pb2
-from tests.processes import free_port
-from tests.sync_frames import Unpacker
+from tests.support.processes.starter import free_port
+from tests.support.sync_frames import Unpacker
 from tests.unit.controller.harness import Controller, as_caller
 from tools.lab.waiting import DEADLINE_S, until
 

@@ -33,8 +33,8 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
-from tests.components import running_app
-from tests.memory_channel import MemoryLink
+from tests.support.builders.components import running_app
+from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 

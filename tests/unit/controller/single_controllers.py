@@ -35,7 +35,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
-from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
 
 #: Without `lifecycle`, which would move the nodes of a test on.

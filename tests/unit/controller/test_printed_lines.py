@@ -18,7 +18,7 @@ from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup

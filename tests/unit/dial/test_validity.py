@@ -11,7 +11,7 @@ from souverix.dial.validity import find_validity_problem
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.keys import new_tls_key
-from tests.examples import examples
+from tests.support.examples import examples
 
 SECOND = timedelta(seconds=1)
 

@@ -10,8 +10,8 @@ from federation.writes.moves import MovePhase
 from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1.node_pb2 import ActualState
-from tests.components import running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 

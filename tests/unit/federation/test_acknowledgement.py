@@ -11,7 +11,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import write_node
 
 NOW_MS = 1_000

@@ -14,13 +14,13 @@ from federation.state.state import FederationState
 from federation.storage.checkpoint_restore import restore
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
-from tests.examples import seeds
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore, contents
 from tests.simulation.fleet import Controller
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER
 from tests.simulation.run import play
+from tests.support.examples import seeds
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_store import MemoryStore, contents
 
 
 def fresh_of(controller: MemoryController) -> FederationState:

@@ -20,7 +20,7 @@ from federation.writes.stream_revocation import decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import ROOT, MemoryController, read_on
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, read_on
 from tests.unit.federation.sealed_tree import ZONE, Tree
 
 

@@ -8,7 +8,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 
 def compared(one: MemoryController, other: MemoryController) -> LogComparison:

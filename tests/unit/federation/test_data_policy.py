@@ -12,7 +12,7 @@ from federation.sync.bundles import BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, write_node
 
 INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)

@@ -23,8 +23,8 @@ from federation.writes.stream_revocation import build_key_grant, decide_revocati
 from federation.writes.transfers import authority_key
 from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
-from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
+from tests.support.fakes.federation_fixture import MemoryController, controller_below
 from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, taken, version
 
 HOUR_MS = 3_600_000

@@ -22,9 +22,9 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
-from tests.federation_store import contents
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
+from tests.support.fakes.federation_store import contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 

@@ -28,7 +28,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
-from tests.federation_fixture import ROOT, MemoryController, controller_below
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
 
 NODE = "nodes/gw-1"

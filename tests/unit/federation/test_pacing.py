@@ -13,8 +13,8 @@ from federation.sync.outbox import SHARED_BYTES
 from federation.sync.pacing import BURST, has_only_reports
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
-from tests.components import running_app
-from tests.federation_fixture import MemoryController
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import MemoryController
 from tests.unit.federation.session_wire import Side, connected, exchange, write_node
 
 DOMAIN = "region-a"

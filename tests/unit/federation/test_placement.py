@@ -26,8 +26,8 @@ from federation.writes.placement import (
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 NODE = "nodes/n1"
 OLD = "edge-a1"

@@ -27,9 +27,9 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore, contents
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_store import MemoryStore, contents
 
 ZONE = "zone"
 

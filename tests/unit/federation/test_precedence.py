@@ -18,9 +18,9 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
-from tests.components import app
-from tests.federation_fixture import MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_store import MemoryStore
 
 ZONE, OTHER = "edge-a1", "edge-a2"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)

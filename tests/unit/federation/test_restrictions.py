@@ -24,9 +24,9 @@ from federation.writes.repair import truncate
 from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
-from tests.examples import examples
-from tests.federation_fixture import MemoryController, controller_below
-from tests.federation_store import MemoryStore, contents
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import MemoryController, controller_below
+from tests.support.fakes.federation_store import MemoryStore, contents
 from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, taken, version
 
 # What a seal voids.

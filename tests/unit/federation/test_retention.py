@@ -26,8 +26,8 @@ from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.components import app_state, running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on
+from tests.support.builders.components import app_state, running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on
 from tests.unit.federation.session_wire import connected
 
 DAY_MS = 86_400_000

@@ -19,7 +19,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.federation_fixture import read_on
+from tests.support.fakes.federation_fixture import read_on
 from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, version
 from tests.unit.federation.session_wire import connected
 

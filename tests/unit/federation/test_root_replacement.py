@@ -26,7 +26,7 @@ from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootSuccession
-from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
 
 
 def copy_disk(root: MemoryController) -> MemoryController:

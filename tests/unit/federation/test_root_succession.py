@@ -29,8 +29,8 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
-from tests.federation_store import MemoryStore
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
+from tests.support.fakes.federation_store import MemoryStore
 
 VERIFIER = Ed25519Verifier()
 R0, R1, R2, R3 = (Ed25519Signer.generate() for _ in range(4))

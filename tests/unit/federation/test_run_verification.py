@@ -10,7 +10,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.scratch import ScratchState
 from federation.state.state import FederationState
-from tests.federation_fixture import ROOT, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, controller_below, root_controller
 
 
 def describe(state: FederationState) -> object:

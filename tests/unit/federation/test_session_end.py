@@ -6,7 +6,7 @@ import pytest
 
 from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import Side, connected, exchange, opened
 
 

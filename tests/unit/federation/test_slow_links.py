@@ -15,7 +15,7 @@ from federation.sync.link.transport import MAX_FRAME_BYTES
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import MemoryController
+from tests.support.fakes.federation_fixture import MemoryController
 from tests.unit.federation.session_wire import versions
 from tests.unit.federation.slow_line import SlowLine
 

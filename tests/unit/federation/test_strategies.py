@@ -13,8 +13,8 @@ from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
-from tests.components import app
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS

@@ -24,8 +24,8 @@ from federation.sync.verification import (
 )
 from souverix.internal.v1.verification_pb2 import StateDigest, StateReport
 from souverix.v1 import data_policy_pb2, domain_pb2
-from tests.divergence import merge_bug
-from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.divergence import merge_bug
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
 
 POLICIES = Section(ROOT, POLICY.lane)
 

@@ -15,8 +15,8 @@ from federation.writes import deferred_revocations
 from federation.writes.pending_records import iter_pending_drop_records
 from federation.writes.receipt import Receipt
 from federation.writes.stream_revocation import decide_revocation
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_store import MemoryStore
 
 Tree = tuple[MemoryController, MemoryController, MemoryController]
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.formats import oci
-from tests.images import DOCKER_TYPES, Blobs
+from tests.support.builders.images import DOCKER_TYPES, Blobs
 
 
 def two_platforms(blobs: Blobs) -> str:

@@ -18,7 +18,7 @@ from souverix.node.clock import Clock
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
-from tests.components import APP, Document, running_app
+from tests.support.builders.components import APP, Document, running_app
 
 NODE = "edge-7"
 

@@ -19,7 +19,7 @@ from souverix.node.storage.ledger import INTERRUPTED, EntryState, Ledger
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
-from tests.components import app_state
+from tests.support.builders.components import app_state
 from tests.unit.node.made_up import NODE, command, configuring, running_agent
 from tests.unit.node.scripted_controller import ScriptedController, fence, serving
 from tools.lab.waiting import until

@@ -30,7 +30,7 @@ from souverix.payloads.errors import (
 from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
 from tests.unit.node.made_up import configuring
 from tests.unit.node.updates.delivered import store_archive

@@ -17,7 +17,7 @@ from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, authority_below
 from tests.unit.node.made_up import NODE, command
 from tests.unit.node.scripted_controller import fence
 

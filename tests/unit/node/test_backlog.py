@@ -10,7 +10,7 @@ from souverix.node.errors import StateUnavailable
 from souverix.node.storage.backlog import NUMBERING_BATCH, Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
-from tests.components import app_state
+from tests.support.builders.components import app_state
 from tests.unit.node.made_up import NODE, database, inventory_report, state_report
 
 

@@ -21,8 +21,8 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
-from tests.clock import Clock
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.support.clock import Clock
 
 ZONE = f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
 

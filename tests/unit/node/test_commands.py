@@ -18,8 +18,8 @@ from souverix.node.work import commands as commands_module
 from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.v1 import command_pb2, lifecycle_pb2
-from tests.clock import Clock
-from tests.components import app_state
+from tests.support.builders.components import app_state
+from tests.support.clock import Clock
 from tests.unit.node.command_desk import Desk
 from tests.unit.node.command_desk import desk as desk
 from tests.unit.node.made_up import NOW_US, command, configuring

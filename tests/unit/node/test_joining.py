@@ -20,7 +20,7 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, authority_below
 
 TOKEN = f"global.t1.{'0' * 64}"
 ZONE = "edge-zone-a1"

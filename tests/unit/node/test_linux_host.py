@@ -7,7 +7,7 @@ import pytest
 from souverix.node.host.inventory import evaluate_health
 from souverix.node.host.linux_host import LinuxHost
 from souverix.v1 import node_pb2, observation_pb2
-from tests.small_disk import no_free_space
+from tests.support.small_disk import no_free_space
 from tests.unit.node.host_files import write
 
 

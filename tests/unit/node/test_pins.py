@@ -11,7 +11,7 @@ from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.trust.documents import message_digest
 from souverix.v1.node_verification_pb2 import PinSuccessions
-from tests.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins
 
 
 def test_successions_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:

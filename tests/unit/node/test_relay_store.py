@@ -17,7 +17,7 @@ from souverix.node.relay.store import (
     StoredWelcome,
 )
 from souverix.node.storage.statedir import Database, open_database
-from tests.small_disk import no_free_space
+from tests.support.small_disk import no_free_space
 from tests.unit.node.made_up import AFTER_TEST
 
 

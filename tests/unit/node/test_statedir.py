@@ -11,7 +11,7 @@ from souverix.node.storage import statedir
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.node.storage.statedir import StateDir, open_read_only, open_when_writable
-from tests.small_disk import no_free_space
+from tests.support.small_disk import no_free_space
 from tests.unit.node.made_up import NODE
 
 

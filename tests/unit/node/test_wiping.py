@@ -14,8 +14,8 @@ from souverix.node.updates.declaration import WIPE_FILE
 from souverix.node.work.wiping import StoredWipeOrder, has_wipe_order, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

@@ -15,7 +15,7 @@ from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Repo
 from souverix.transport.flow import FRAGMENT_LIMIT_BYTES, SLACK_BYTES, Flow, build_resumption, new_reassembler
 from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
-from tests.components import running_app
+from tests.support.builders.components import running_app
 
 MAX_BYTES = 200_000
 

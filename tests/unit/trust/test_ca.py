@@ -22,7 +22,7 @@ from souverix.trust.certificates import get_dns_names
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
-from tests.certificates import TRUST_DOMAIN, CertificateTree
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree
 
 
 def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:

@@ -23,7 +23,7 @@ from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
 from souverix.trust.succession import apply_trust_bundle
 from souverix.v1.trust_pb2 import TrustBundle
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)

@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRejected, Reason, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, authority_below
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from souverix.trust.files import (
 )
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
-from tests.certificates import TRUST_DOMAIN, CertificateTree
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.lineage import MAX_RENEWED_FROM, get_lineage, lineage_name
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 

@@ -11,7 +11,7 @@ from souverix.trust.ca import CA_LIFETIME, IssuingCa, new_root
 from souverix.trust.ca_pins import CaPins
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 
 NOW = datetime.now(UTC)
 ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)

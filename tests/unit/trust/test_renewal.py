@@ -6,7 +6,7 @@ from souverix.trust.ca import new_csr
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import is_valid_proof, sign
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 
 
 def test_proof_is_valid_only_for_its_key_nonce_and_request(certificate_tree: CertificateTree) -> None:

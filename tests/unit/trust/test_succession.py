@@ -23,7 +23,7 @@ from souverix.trust.succession import (
     write_credentials,
 )
 from souverix.v1.trust_pb2 import TrustBundle
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 
 NOW = datetime.now(UTC)
 FIRST, SECOND, THIRD, STRANGER = (new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4))

@@ -31,7 +31,7 @@ from souverix.trust.tokens import (
     read_keys,
     verify_token,
 )
-from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Key, Provider
+from tests.support.fakes.tokens import AUDIENCE, ISSUER, PROVIDER, Key, Provider
 
 NOW = datetime(2026, 12, 1, 12, 0, 0, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

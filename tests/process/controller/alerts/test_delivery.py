@@ -27,9 +27,9 @@ from federation.sync.backoff import Backoff
 from federation.writes.proposal import Proposal
 from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
-from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tests.unit.controller.features.attention.attention_steps import create, link
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served

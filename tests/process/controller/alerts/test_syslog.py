@@ -13,8 +13,8 @@ import uvloop
 
 from controller.features.alerts.syslog import deliver, encode_frame
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.receivers import SyslogReceiver
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.receivers import SyslogReceiver
 
 MESSAGES = b"".join(encode_frame(6, n, "c1", f'{{"n": {n}}}') for n in range(20_000))
 

@@ -9,7 +9,7 @@ import pytest
 
 from controller.fleet.attention.signals import CaKeySignal
 from souverix.pkcs11.keys import Pkcs11Key
-from tests.softhsm import SoftHsm
+from tests.support.processes.softhsm import SoftHsm
 from tests.unit.controller.features.rotation.rotating import REGION, ZONE, tree_in
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until

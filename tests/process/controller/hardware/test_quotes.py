@@ -32,7 +32,7 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, tpm_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (

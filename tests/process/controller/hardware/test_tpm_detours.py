@@ -23,7 +23,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_UNPROVED_TPM
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of

@@ -32,7 +32,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
-from tests.federation_fixture import controller_below, root_controller
+from tests.support.fakes.federation_fixture import controller_below, root_controller
 from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
 from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
 from tools.lab.stubs import Stub

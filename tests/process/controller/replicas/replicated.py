@@ -19,8 +19,8 @@ from controller.replica import content_feed
 from controller.rpc.host import Host
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.enrolling import DOMAIN, laid_out
 from tools.lab.channels import open_channel
 from tools.lab.processes import free_port

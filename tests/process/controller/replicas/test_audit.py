@@ -8,8 +8,8 @@ from controller.app import FEATURES
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1 import replica_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.features.audit.auditor import OF_REPLICAS, Auditor
 from tests.unit.controller.unlinked_federation import federation_in
 

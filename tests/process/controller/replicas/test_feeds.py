@@ -6,8 +6,8 @@ import pytest
 
 from controller.features.advisories.feeds import distribution
 from controller.features.advisories.feeds.live import LiveFeeds
-from tests.feeds import import_at
 from tests.process.controller.replicas.replicated import Replicas
+from tests.support.builders.feeds import import_at
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 from tools.lab.waiting import until
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import ProcessStarter
-from tests.small_disk import MIB, SmallDisk, may_mount
+from tests.support.processes.starter import ProcessStarter
+from tests.support.small_disk import MIB, SmallDisk, may_mount
 from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 
 # The component of these tests is "started" by writing down which release and configuration it reads then.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.stir import Credentials
+from tests.support.builders.stir import Credentials
 from tests.unit.node.updaters.calling import Target, Updater, write_config
 
 PROGRAM = Path(__file__).parents[4] / "deploy/examples/interconnect/interconnect"

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.stir import CA_NAME, CA_SERIAL, LEAF_SERIAL, Credentials, create_crl
+from tests.support.builders.stir import CA_NAME, CA_SERIAL, LEAF_SERIAL, Credentials, create_crl
 
 ROOT = Path(__file__).parents[4]
 PROGRAM = ROOT / "deploy/examples/interconnect/inspect-stir"

@@ -36,8 +36,8 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import encrypt_secret
 from tests.process.secret_search import files_with
-from tests.signers import Signer, pins
-from tests.tar_releases import application
+from tests.support.builders.signers import Signer, pins
+from tests.support.builders.tar_releases import application
 from tests.unit.node.updates.soaking_node import HOOK
 from tools.lab.swtpm import Swtpm
 

@@ -15,7 +15,7 @@ from souverix.node.updates.reserve import RESERVE_BYTES, DiskReserve
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import Components
 from souverix.v1 import node_pb2
-from tests.small_disk import SmallDisk, may_mount
+from tests.support.small_disk import SmallDisk, may_mount
 from tests.unit.node.updates.soaking_node import SOAK_S, Node
 from tests.unit.node.updates.templated_node import Host, config
 

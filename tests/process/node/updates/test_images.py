@@ -24,7 +24,7 @@ from souverix.node.updates.records import (
 from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import payload_file_name
 from souverix.payloads.platforms import oci_architecture
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 

@@ -33,8 +33,8 @@ from souverix.node.updates.verifier import handle_request
 from souverix.node.updates.work_directory import migrate_verification_state
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
-from tests.images import Blobs
-from tests.signers import Signer, pins, succession
+from tests.support.builders.images import Blobs
+from tests.support.builders.signers import Signer, pins, succession
 from tools.lab.layers import layer
 
 OWNER, NEXT = Signer("owner"), Signer("next")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.small_disk import may_mount
+from tests.support.small_disk import may_mount
 from tests.unit.node.updaters.calling import UPDATERS
 
 

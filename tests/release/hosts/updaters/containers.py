@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.machine import Machine
+from tests.support.processes.machine import Machine
 from tools.lab.layers import layer
 
 # The test's container has the machine's network and control group, and limits that every machine permits.

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
-from tests.processes import ProcessStarter
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tools.lab.waiting import wait_until
 

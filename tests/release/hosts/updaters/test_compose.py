@@ -20,9 +20,9 @@ from souverix.node.updates.states import UpdateState
 from souverix.templates.rendering import render
 from souverix.v1.tunnel_pb2 import TunnelRequest
 from tests.conftest import find_program
-from tests.machine import Machine
-from tests.processes import ProcessStarter
 from tests.release.hosts.updaters.containers import SETTINGS, podman_machine
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, REFUSED, UPDATERS, Target, Updater
 from tests.unit.node.updaters.updating_process import Application
 from tests.unit.templates.sample_values import AWKWARD_STRINGS

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
+from tests.support.processes.machine import Machine
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater
 
 pytestmark = pytest.mark.timeout(600)

@@ -15,10 +15,10 @@ from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.image_archive import pack
 from souverix.payloads.files import payload_file_name
 from souverix.payloads.platforms import oci_architecture
-from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs
-from tests.machine import Machine
-from tests.processes import ProcessStarter
 from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
+from tests.support.builders.images import DOCKER_TYPES, OCI_TYPES, Blobs
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until

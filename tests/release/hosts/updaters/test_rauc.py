@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
-from tests.processes import ProcessStarter
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
 from tools.lab.waiting import wait_until
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from souverix.cli.images.repository import Repository
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 
 
 class Answer(NamedTuple):

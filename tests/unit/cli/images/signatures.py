@@ -8,7 +8,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
-from tests.images import Blobs, Descriptor
+from tests.support.builders.images import Blobs, Descriptor
 from tests.unit.controller.features.supply.signers import bundled, enveloped, statement
 
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"

@@ -13,7 +13,7 @@ from souverix.cli.images.repository import Repository
 from souverix.cli.images.source import ImageReader
 from souverix.client.errors import BadInput
 from souverix.formats import oci
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 from tests.unit.cli.images.signatures import BUNDLE, artifact, signature_of
 
 REF_NAME = "org.opencontainers.image.ref.name"

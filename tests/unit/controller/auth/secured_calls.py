@@ -14,8 +14,8 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
 
 
 class SecuredCall:

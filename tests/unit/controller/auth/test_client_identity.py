@@ -19,8 +19,8 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import authority_pb2
-from tests.certificates import CertificateTree, authority_below
-from tests.federation_fixture import controller_below
+from tests.support.builders.certificates import CertificateTree, authority_below
+from tests.support.fakes.federation_fixture import controller_below
 from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
 
 

@@ -15,8 +15,8 @@ from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import sign_notice
-from tests.certificates import authority_below
-from tests.federation_fixture import ROOT, root_controller
+from tests.support.builders.certificates import authority_below
+from tests.support.fakes.federation_fixture import ROOT, root_controller
 
 NOW = datetime.now(UTC)
 GLOBAL = authority_below(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)

@@ -18,8 +18,8 @@ from controller.rpc.calls import get_caller
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
-from tests.clock import Clock
-from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
+from tests.support.clock import Clock
+from tests.support.fakes.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
 
 RULES = TokenRules(PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(seconds=5), timedelta(hours=1))
 

@@ -32,8 +32,8 @@ from souverix.trust.certificates import check_issued, fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
-from tests.certificates import CertificateTree
-from tests.federation_fixture import MemoryController, controller_below
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import MemoryController, controller_below
 from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
 
 ZONE = "edge-zone-a1"

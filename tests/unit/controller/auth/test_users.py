@@ -19,8 +19,8 @@ from souverix.trust.certificate_tokens import MAX_TOKEN_LIFETIME, sign_token
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import controller_below, root_controller
 
 
 class Call:

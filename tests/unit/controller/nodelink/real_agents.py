@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from federation.events.codec import ASPECTS
-from tests.federation_fixture import ROOT
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.node.made_up import NODE
 from tools.lab.waiting import until

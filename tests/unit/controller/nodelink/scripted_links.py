@@ -22,7 +22,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S

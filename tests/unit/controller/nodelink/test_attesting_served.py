@@ -18,7 +18,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.packages import DebianPackage, Packages
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (

@@ -16,8 +16,8 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.drift_steps import CORRECT, correct, declare_version, write

@@ -23,8 +23,8 @@ from souverix.trust.certificates import to_der
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, issue, lasting, reached

@@ -20,9 +20,9 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
-from tests.certificates import CertificateTree
-from tests.components import app_state, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.builders.components import app_state, running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of, report

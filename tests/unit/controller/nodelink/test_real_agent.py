@@ -13,7 +13,7 @@ from controller.nodelink.link import Link
 from controller.nodelink.reports import get_inventory_chunk_digests
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tests.components import app_state
+from tests.support.builders.components import app_state
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, SUCCEEDED, deliveries, issue, reached, read
 from tests.unit.controller.nodelink.drift_steps import correct, declare_version

@@ -10,8 +10,8 @@ from federation.events.aspects import ACTUAL_STATE, RECONNECT_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import replay_end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
-from tests.components import app_state
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app_state
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import key_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.deposit_steps import answered, deposit

@@ -22,8 +22,8 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
-from tests.components import app_state
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app_state
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, PENDING, deliveries, issue, lasting
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

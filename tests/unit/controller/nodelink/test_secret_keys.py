@@ -12,8 +12,8 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.v1 import reconnect_pb2
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

@@ -15,9 +15,9 @@ from federation.events.identifiers import Key
 from souverix.agent.v1.nodelink_pb2 import AgentGoodbye, Report
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import observation_pb2
-from tests.components import app_state
-from tests.examples import seeds
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app_state
+from tests.support.examples import seeds
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import issue, result

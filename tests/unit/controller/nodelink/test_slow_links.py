@@ -30,9 +30,9 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import command_pb2, connectivity_pb2
-from tests.components import app_state
-from tests.federation_fixture import ROOT
-from tests.slow_memory_link import SlowMemoryLink
+from tests.support.builders.components import app_state
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
 from tests.unit.controller.agent_controllers import Directory, link_state
 from tests.unit.controller.harness import Controller

@@ -20,7 +20,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start, replay_end_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 
 KEY = Ed25519Signer.generate()
 TOKEN = b"token"

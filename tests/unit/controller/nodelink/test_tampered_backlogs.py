@@ -24,9 +24,9 @@ from souverix.trust.agent_proofs import chain_next, chain_start
 from souverix.trust.certificates import fingerprint
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
-from tests.certificates import CertificateTree
-from tests.components import app_state, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.builders.components import app_state, running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import Directory, key_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import deliveries, issue, reached

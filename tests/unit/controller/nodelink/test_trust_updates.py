@@ -8,7 +8,7 @@ from unittest.mock import MagicMock, Mock
 from controller.nodelink.trust_updates import AGENTS_PER_S, TrustUpdates
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.v1.trust_pb2 import TrustBundle
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 
 async def test_links_are_scanned_once_per_bundle_despite_frequent_rechecks(clock: Clock) -> None:

@@ -23,8 +23,8 @@ from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
-from tests.certificates import CertificateTree
-from tests.federation_fixture import root_controller
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import root_controller
 from tests.unit.controller.single_controllers import root_served
 
 DOMAIN = "edge-zone-a1"

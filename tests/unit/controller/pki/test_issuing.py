@@ -19,8 +19,8 @@ from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, write_ca, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
-from tests.certificates import CertificateTree, authority_below
-from tests.federation_fixture import controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree, authority_below
+from tests.support.fakes.federation_fixture import controller_below, root_controller
 
 REGION = "region-a"
 PASSPHRASE = b"a long passphrase"

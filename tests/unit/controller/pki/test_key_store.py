@@ -18,7 +18,7 @@ from souverix.trust.errors import FilesUnusable, KeyUnreadable
 from souverix.trust.files import write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
-from tests.certificates import CertificateTree
+from tests.support.builders.certificates import CertificateTree
 from tests.unit.controller.harness import config_of
 
 REGION = "region-a"

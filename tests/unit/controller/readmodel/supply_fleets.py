@@ -10,8 +10,8 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, EXISTENCE, SUPPLY_POLICY
 from federation.events.identifiers import Aspect
 from souverix.v1 import artifact_pb2
-from tests.components import running_app
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.fleets import DIGESTS, DOMAINS, VERSIONS, RandomFleet
 
 

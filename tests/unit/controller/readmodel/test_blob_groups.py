@@ -13,7 +13,7 @@ from federation.events.aspects import EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
-from tests.examples import examples
+from tests.support.examples import examples
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import DOMAINS, tree
 

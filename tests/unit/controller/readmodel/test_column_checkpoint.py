@@ -20,7 +20,7 @@ from controller.readmodel.drift_cache import DomainInputs, DriftComparison, RowI
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.row_blocks import decode_block
 from souverix.internal.v1 import snapshot_pb2
-from tests.examples import examples
+from tests.support.examples import examples
 from tests.unit.controller.readmodel.column_checks import contents
 
 PAGE_ROWS = 16

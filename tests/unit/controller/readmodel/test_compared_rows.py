@@ -13,9 +13,9 @@ from controller.readmodel import live_columns
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
-from tests.components import app
-from tests.examples import examples
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import DOMAINS, tree
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy

@@ -25,7 +25,7 @@ from souverix.cli.selectors import parse_selector
 from souverix.formatting import enum_name
 from souverix.v1 import node_pb2
 from souverix.version_order import read_version
-from tests.examples import examples
+from tests.support.examples import examples
 from tests.unit.controller.readmodel.fleets import RandomFleet, twins
 
 CUT_OFF = "edge-a2"

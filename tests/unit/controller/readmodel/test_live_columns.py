@@ -18,7 +18,7 @@ from federation.events.aspects import NODE_ASSIGNMENT, NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import assignment_pb2
-from tests.examples import examples
+from tests.support.examples import examples
 from tests.unit.controller.fleet.twin import drift_steps
 from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet

@@ -17,8 +17,8 @@ from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACE
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.examples import examples
-from tests.federation_fixture import ROOT
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
 from tests.unit.controller.readmodel.fleets import tree
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet

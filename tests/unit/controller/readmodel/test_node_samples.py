@@ -24,9 +24,9 @@ from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
-from tests.components import app
-from tests.examples import examples
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import app
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, tree
 

@@ -15,7 +15,7 @@ from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import build_cursor, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
-from tests.examples import examples
+from tests.support.examples import examples
 
 VERSIONS = ("", "1.4.10", "1.4.9", "1.4.9-rc.1", "2.0", "odd")
 BY_PRECEDENCE = ("", "odd", "1.4.9-rc.1", "1.4.9", "1.4.10", "2.0")

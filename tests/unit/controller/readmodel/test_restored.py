@@ -35,10 +35,10 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
-from tests import federation_store
-from tests.components import app
-from tests.examples import examples
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import app
+from tests.support.examples import examples
+from tests.support.fakes import federation_store
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet

@@ -11,7 +11,7 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns
 from souverix.v1 import drift_pb2
-from tests.examples import seeds
+from tests.support.examples import seeds
 from tests.unit.controller.readmodel.fleets import DOMAINS, CutOff, RandomFleet, twins
 
 

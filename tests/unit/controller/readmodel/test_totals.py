@@ -12,7 +12,7 @@ import pytest
 from controller.fleet.twin.component_views import to_component_versions
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, NodeSums, Totals
-from tests.examples import seeds
+from tests.support.examples import seeds
 
 DOMAINS = range(1, 13)
 GROUPS = ([*DOMAINS], [2, 3, 5, 7, 11], [4, 6, 8, 9], [1, 2, 3])

@@ -10,7 +10,7 @@ from controller.replica import retention
 from controller.replica.retention import ArchivePruner
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.replica.compacting import Compacting
 
 DAY_MS = 86_400_000

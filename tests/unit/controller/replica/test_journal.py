@@ -39,7 +39,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.gated_log import GatedLog, Stands
 
 ME = Identity("edge-a1-control", "edge-a1", "1")

@@ -30,7 +30,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.events.names import format_event_name
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2, node_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept, report
 from tests.unit.controller.replica.compacting import SEGMENT_BYTES, Compacting, leader, small_segments

@@ -31,7 +31,7 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.conflicts.conflicting_pair import pair_in
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import tree_in

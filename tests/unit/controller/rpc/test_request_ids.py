@@ -18,7 +18,7 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 

@@ -18,8 +18,8 @@ from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
-from tests.clock import Clock
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.clock import Clock
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
 from tests.unit.federation.sealed_tree import Tree, held_by_old_key
 
 REQUEST = node_pb2.WatchNodesRequest()

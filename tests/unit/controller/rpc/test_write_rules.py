@@ -41,8 +41,8 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from tests.components import app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import (
     ADMIN,
     EXISTS,

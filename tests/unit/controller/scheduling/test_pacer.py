@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from controller.scheduling.pacer import Pacer
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 
 async def added(pacer: Pacer, clock: Clock, **limit: float) -> asyncio.Event:

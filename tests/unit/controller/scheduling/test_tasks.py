@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from controller.scheduling.tasks import CANCEL_AGAIN_S, cancel_and_wait, open_in_thread, run_uninterrupted
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 
 async def test_tasks_are_cancelled_and_awaited() -> None:

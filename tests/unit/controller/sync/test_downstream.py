@@ -11,7 +11,7 @@ from controller.config.sections import DomainDownstreamSection, DownstreamSectio
 from federation.events.aspects import ARTIFACT_VERDICT, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, command_pb2, controller_pb2, graph_pb2, lifecycle_pb2, node_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until

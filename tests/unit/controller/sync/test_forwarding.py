@@ -14,7 +14,7 @@ from controller.sync import forwarded_writes as forwards_module
 from souverix.internal.v1 import sync_pb2
 from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
-from tests.memory_channel import MemoryLink
+from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import PlayedChild, Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until

@@ -27,7 +27,7 @@ from federation.state.name_collisions import find_domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until

@@ -8,7 +8,7 @@ from pathlib import Path
 from controller.config.sections import ListenSection
 from controller.sync.parent_addresses import RECORD_NAME
 from souverix.v1.replica_pb2 import ReplicaAddresses
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tests.unit.controller.linked_federation import PlayedChild, tree_in
 from tools.lab.waiting import until
 

@@ -31,7 +31,7 @@ from souverix.v1 import (
     observation_pb2,
     policy_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of

@@ -14,7 +14,7 @@ from federation.events.chain import extend_chain
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.memory_channel import MemoryLink
+from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until
 

@@ -13,7 +13,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
 from souverix.v1 import controller_pb2, node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree
 

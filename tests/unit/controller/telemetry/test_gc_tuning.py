@@ -12,7 +12,7 @@ import pytest
 
 from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry import gc_tuning
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture(autouse=True)

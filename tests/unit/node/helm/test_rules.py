@@ -11,7 +11,7 @@ from souverix.node.helm.health import find_problem
 from souverix.node.helm.objects import Object, Snapshot, with_metadata
 from souverix.node.helm.values import Masker, check_values
 from souverix.node.helm.workloads import select_stuck_pods
-from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
+from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ import souverix.node
 from souverix.node.updates.file_list import FileChecker
 from souverix.node.updates.records import Measurement
 from souverix.node.updates.updater import parse_inspection
-from tests.machine import Machine
-from tests.processes import ProcessStarter
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
 
 UPDATERS = Path(souverix.node.__file__).parent / "updaters"
 

@@ -13,7 +13,7 @@ from souverix.node.updates.declaration import APPLICATION_FILE, PAYLOADS_DIRECTO
 from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import payload_file_name
 from souverix.trust.canonical_json import canonical_object
-from tests.processes import ProcessStarter
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.node.updaters.calling import Target, Updater
 
 

@@ -13,7 +13,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust import secret_values
 from souverix.trust.documents import sha256_digest
-from tests.archives import tar_of
+from tests.support.builders.archives import tar_of
 from tests.unit.node.updates.soaking_node import Node
 
 MANIFEST = """\

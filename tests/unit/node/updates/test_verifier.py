@@ -11,7 +11,7 @@ from souverix.node.updates.records import Target, VerificationGrade
 from souverix.node.updates.verifier_protocol import ReleaseProof
 from souverix.payloads.platforms import oci_architecture, platform_list
 from souverix.trust.documents import sha256_digest
-from tests.signers import pins
+from tests.support.builders.signers import pins
 from tests.unit.node.updates.verifier_steps import (
     BUILD,
     DEMANDING,

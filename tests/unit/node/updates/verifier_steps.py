@@ -9,7 +9,7 @@ from souverix.node.updates.records import Release, Target, VerificationGrade
 from souverix.node.updates.verifier import handle_request
 from souverix.node.updates.verifier_protocol import VerifierRequest, VerifierResponse
 from souverix.trust.documents import sha256_digest
-from tests.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins
 
 BUILD, VENDOR, STRANGER = map(Signer, ("build", "vendor", "stranger"))
 SECTIONS = (BUILD.pinned("app", "tool"), VENDOR.pinned("modem"))

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from souverix.trust.evidence.pins import MAX_PINS_BYTES, apply_successions, read_pins
-from tests.signers import Signer, pinned, pins, succession
+from tests.support.builders.signers import Signer, pinned, pins, succession
 
 ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", "vendor"))
 

@@ -14,7 +14,7 @@ from controller.eventlog.etcd.connection import EtcdConnection
 from controller.eventlog.etcd.errors import EtcdError, TokenStale
 from controller.eventlog.etcd.lease import Lease
 from souverix.etcdrpc import etcdrpc_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 
 TTL_S = 6
 

@@ -18,9 +18,9 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.clock import Clock
-from tests.federation_fixture import root_controller
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock
+from tests.support.fakes.federation_fixture import root_controller
 from tools.lab.channels import served_certificate
 
 

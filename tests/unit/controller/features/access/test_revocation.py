@@ -30,8 +30,8 @@ from souverix.v1 import (
     options_pb2,
     revocation_pb2,
 )
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served, zone_served
 from tools.lab.waiting import DEADLINE_S, until

@@ -20,7 +20,7 @@ from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_ca, write_file
 from souverix.trust.keys import new_tls_key
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until

@@ -6,7 +6,7 @@ from typing import Any
 
 from souverix.v1 import artifact_pb2, attention_pb2
 from souverix.v1 import vulnerability_pb2 as pb
-from tests.feeds import archive_of, import_at
+from tests.support.builders.feeds import archive_of, import_at
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 

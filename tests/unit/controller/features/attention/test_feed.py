@@ -55,8 +55,8 @@ from souverix.v1 import (
     policy_pb2,
     reconnect_pb2,
 )
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until

@@ -16,7 +16,7 @@ from controller.features.attention.queue import PACKED_PER_DESCRIPTION, Attentio
 from controller.fleet.attention.rules import Severity
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
-from tests.examples import examples
+from tests.support.examples import examples
 
 PREFIXES = {NODE_AUTONOMOUS: "mode:", NODE_DISCONNECTED: "mode:", NODE_UNHEALTHY: "health:"}
 #: In row order, which differs from the order of their IDs. The first two nodes are relays.

@@ -11,8 +11,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.rpc import history as node_past
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
-from tests.clock import Clock
-from tests.components import running_app
+from tests.support.builders.components import running_app
+from tests.support.clock import Clock
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
     LIVE,

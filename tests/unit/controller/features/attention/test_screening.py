@@ -29,9 +29,9 @@ from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACE
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.components import running_app
-from tests.examples import examples
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import running_app
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import put_policy
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import tree

@@ -27,7 +27,7 @@ from souverix.v1 import (
     policy_pb2,
     revocation_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 

@@ -29,8 +29,8 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2
-from tests.advisories import case
-from tests.components import app
+from tests.support.builders.advisories import case
+from tests.support.builders.components import app
 from tests.unit.controller.enrolling import enrolling, laid_out
 from tests.unit.controller.features.advisories.vex.signing import exemption, signed
 from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor

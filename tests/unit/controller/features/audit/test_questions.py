@@ -30,7 +30,7 @@ from federation.state import applied
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.times import parse_day
 from souverix.v1 import access_pb2, artifact_pb2, audit_pb2, command_pb2, node_pb2, policy_pb2, tunnel_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller

@@ -18,7 +18,7 @@ from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import cancel_and_wait
 from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.replica.compacting import Compacting, leader
 from tools.lab.waiting import until
 

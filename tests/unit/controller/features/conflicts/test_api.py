@@ -18,7 +18,7 @@ from federation.events.identifiers import Key
 from federation.events.merge import compute_etag
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.unlinked_federation import federation_in

@@ -10,7 +10,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from federation.writes.domains import full_autonomy
 from souverix.v1 import authority_pb2, data_policy_pb2, domain_pb2, node_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, zone_served
 from tools.lab.waiting import DEADLINE_S

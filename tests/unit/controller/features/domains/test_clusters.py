@@ -13,7 +13,7 @@ from federation.events.aspects import ACTUAL_STATE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.cli.commands.federation.domains import with_cluster_members
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.single_controllers import refusal

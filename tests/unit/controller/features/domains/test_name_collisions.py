@@ -34,7 +34,7 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, bind_alice, create_node, record, start_enforcing

@@ -21,7 +21,7 @@ from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, authority_below
 from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
 from tests.unit.controller.linked_federation import Tree, tree_in
 from tests.unit.controller.neighbours import neighbours_in

@@ -41,7 +41,7 @@ from souverix.v1 import (
     policy_pb2,
     rollout_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in

@@ -15,7 +15,7 @@ from controller.features.domains.node_counts import NodeCountRecorder
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S

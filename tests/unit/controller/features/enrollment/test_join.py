@@ -28,7 +28,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.channels import open_channel

@@ -33,7 +33,7 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.v1 import access_pb2, authority_pb2, domain_pb2, enrollment_pb2, options_pb2
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, NODE, Enrolling, enrolling, laid_out
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.channels import open_channel

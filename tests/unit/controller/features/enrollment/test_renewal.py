@@ -31,8 +31,8 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
-from tests.certificates import authority_below
-from tests.clock import Clock
+from tests.support.builders.certificates import authority_below
+from tests.support.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.channels import open_channel, served_certificate

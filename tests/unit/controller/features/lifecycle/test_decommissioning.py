@@ -19,8 +19,8 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import create, move, stage, submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served

@@ -17,8 +17,8 @@ from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import appear, move, report, stage, submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served

@@ -18,8 +18,8 @@ from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2
-from tests.certificates import authority_below
-from tests.components import app
+from tests.support.builders.certificates import authority_below
+from tests.support.builders.components import app
 from tests.unit.controller.features.moves.moving_zone import call, closed, move_when, moved, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree

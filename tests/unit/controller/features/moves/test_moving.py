@@ -23,7 +23,7 @@ from federation.state.moves import get_known_moves, move_key, read_reply, reply_
 from souverix.internal.v1.facts_pb2 import EnrollmentRecord
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
 from souverix.v1 import access_pb2, connectivity_pb2, enrollment_pb2, move_pb2, node_pb2, options_pb2, replica_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.moves.moving_zone import (
     MOVE,
     call,

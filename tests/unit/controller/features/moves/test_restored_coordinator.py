@@ -15,8 +15,8 @@ from federation.writes import moves
 from federation.writes.placement import find_late_writes
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import NodeSpec
-from tests.federation_fixture import ROOT
 from tests.simulation.attention import confirm_membership
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.federation.moving_site import NODE, Site
 
 SPEC = NodeSpec(display_name="late")

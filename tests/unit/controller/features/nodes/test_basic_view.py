@@ -20,8 +20,8 @@ from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.table import Wide
 from souverix.cli.results import format_row
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.components import running_app
-from tests.examples import examples
+from tests.support.builders.components import running_app
+from tests.support.examples import examples
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.column_checks import Follower, contents
 from tests.unit.controller.readmodel.fleets import CutOff, twins

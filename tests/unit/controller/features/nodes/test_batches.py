@@ -12,7 +12,7 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, zone_served
 

@@ -11,7 +11,7 @@ from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, root_served, zone_served
 

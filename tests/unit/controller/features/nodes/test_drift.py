@@ -12,7 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 

@@ -24,8 +24,8 @@ from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.event_pb2 import Event
 from souverix.v1 import domain_pb2, history_pb2, lifecycle_pb2, node_pb2
-from tests.components import app, running_app
-from tests.examples import seeds
+from tests.support.builders.components import app, running_app
+from tests.support.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.single_controllers import refusal, report

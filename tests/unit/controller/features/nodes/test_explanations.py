@@ -12,7 +12,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE, N
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import build_field_rows
 from souverix.v1 import connectivity_pb2, history_pb2, lifecycle_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.features.rollouts.rollout_steps import NAME, edit, start
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, report

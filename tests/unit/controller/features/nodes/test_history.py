@@ -19,8 +19,8 @@ from federation.events import codec
 from federation.events.aspects import INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
 from souverix.v1 import domain_pb2, history_pb2, node_pb2, observation_pb2, policy_pb2
-from tests.components import running_app
-from tests.examples import seeds
+from tests.support.builders.components import running_app
+from tests.support.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.single_controllers import refusal, report

@@ -8,7 +8,7 @@ from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S

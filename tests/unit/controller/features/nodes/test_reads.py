@@ -9,7 +9,7 @@ from google.protobuf.json_format import MessageToDict
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, observation_pb2, reconnect_pb2, supply_chain_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 

@@ -10,7 +10,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 

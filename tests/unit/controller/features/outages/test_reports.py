@@ -16,7 +16,7 @@ from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
-from tests.memory_channel import MemoryLink
+from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.neighbours import Neighbours, request_for
 from tools.lab.waiting import until

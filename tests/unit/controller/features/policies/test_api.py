@@ -11,7 +11,7 @@ from federation.events.aspects import LINK_STATE, POLICY
 from federation.events.identifiers import Key
 from federation.writes.domains import full_autonomy
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served
 from tools.lab.waiting import DEADLINE_S

@@ -17,7 +17,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.rollouts.two_people import ADMIN, ALICE, OLGA, add_node, serving_people, write
 from tests.unit.controller.harness import Controller
 

@@ -19,8 +19,8 @@ from federation.events.aspects import ARTIFACT, POLICY
 from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
 
 NODE = "nodes/n1"

@@ -16,7 +16,7 @@ from controller.sync.bundle.required_content import find_required_content, find_
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,

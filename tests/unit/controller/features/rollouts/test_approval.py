@@ -17,7 +17,7 @@ from controller.fleet.revisions.history import read_policy_history
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, policy_pb2, rollout_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,

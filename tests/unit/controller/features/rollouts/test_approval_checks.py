@@ -14,7 +14,7 @@ from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots, divide_fairly
-from tests.examples import seeds
+from tests.support.examples import seeds
 
 #: Random runs. A run that exceeds the budget is found in about one of ten, if the rules allow it.
 RUNS = 300

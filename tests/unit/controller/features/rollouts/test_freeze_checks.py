@@ -18,8 +18,8 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,

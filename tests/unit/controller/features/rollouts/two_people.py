@@ -26,7 +26,7 @@ from souverix.v1 import (
     rollout_pb2,
     supply_chain_pb2,
 )
-from tests.components import app, app_of, running_app
+from tests.support.builders.components import app, app_of, running_app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import DEADLINE_S

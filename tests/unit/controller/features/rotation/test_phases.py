@@ -18,7 +18,7 @@ from souverix.trust.certificates import compute_certificate_key_hash, find_issue
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import find_reachable_roots, sign_succession
 from souverix.v1.rotation_pb2 import NewRoot
-from tests.certificates import authority_below
+from tests.support.builders.certificates import authority_below
 
 NOW = datetime.now(UTC)
 ACTIONS = [*RotationStep, "authority", "stolen authority", "root", "stolen root", "sign"]

@@ -34,7 +34,7 @@ from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_UNKNOWN as UNKNOWN
 from souverix.v1.rotation_pb2 import AdvanceRotationRequest, StartRotationRequest
-from tests.clock import Clock
+from tests.support.clock import Clock
 from tests.unit.controller.features.rotation.rotating import (
     REGION,
     ROOT,

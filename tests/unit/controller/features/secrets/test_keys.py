@@ -29,8 +29,8 @@ from souverix.trust.errors import CertificateRejected
 from souverix.trust.secret_messages import check_domain_key, desired_state_digest
 from souverix.trust.secret_values import compute_secret_id, decrypt_secrets, encrypt_secret
 from souverix.v1 import secret_pb2, signing_key_pb2
-from tests.certificates import CertificateTree
-from tests.components import app
+from tests.support.builders.certificates import CertificateTree
+from tests.support.builders.components import app
 from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
 from tests.unit.controller.harness import PRINCIPAL, Controller
 from tests.unit.controller.linked_federation import Tree, tree_in

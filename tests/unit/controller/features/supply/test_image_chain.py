@@ -13,7 +13,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.installed import InstalledComponent, verify_component
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 from tests.unit.controller.features.supply.signers import enveloped, statement, trusted
 from tests.unit.controller.features.supply.supplied import (
     UNVERIFIABLE,

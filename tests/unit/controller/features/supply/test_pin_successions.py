@@ -7,7 +7,7 @@ import pytest
 
 from controller.fleet.supply.pin_successions import collect_pin_successions
 from souverix.v1 import artifact_pb2
-from tests.signers import Signer, pins, succession
+from tests.support.builders.signers import Signer, pins, succession
 from tests.unit.controller.features.supply.signers import spec
 from tests.unit.controller.features.supply.supplied import VERIFIED, create, verify_controller
 from tests.unit.controller.harness import Controller

@@ -28,7 +28,7 @@ from souverix.v1 import (
     payload_pb2,
     policy_pb2,
 )
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tests.unit.controller.unlinked_federation import federation_in

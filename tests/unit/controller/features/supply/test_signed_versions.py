@@ -13,7 +13,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import ReleaseStatement, sign_envelope, sign_release
 from souverix.v1 import artifact_pb2, node_pb2
-from tests.components import app
+from tests.support.builders.components import app
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.supply.signers import DIGEST, PAYLOAD, pem_of, spec, statement
 from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED, create, verify_controller

@@ -25,7 +25,7 @@ from controller.fleet.commands.delivery import CommandAnswer, Delivery, Delivery
 from controller.fleet.commands.messages import CommandForNodes
 from controller.fleet.commands.window import MAX_HOLD_MS, MAX_SLOTS
 from souverix.v1 import command_pb2
-from tests.examples import examples
+from tests.support.examples import examples
 
 PING = command_pb2.Action(ping=command_pb2.Ping())
 HOUR_MS = 3_600_000

@@ -6,8 +6,8 @@ from controller.fleet.desired.effective import EffectiveState, effective_state, 
 from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
-from tests.components import app, app_of
-from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.builders.components import app, app_of
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
 
 NODE = "nodes/n1"
 

@@ -34,7 +34,7 @@ from federation.events.identifiers import Aspect, Key, Lane
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
-from tests.federation_fixture import START_MS, controller_below, root_controller
+from tests.support.fakes.federation_fixture import START_MS, controller_below, root_controller
 
 ZONE, NODE = "zone", "nodes/n"
 HOUR_MS = 3_600_000

@@ -8,7 +8,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.evidence import LifecycleEvidence
 from controller.fleet.lifecycle.stages import LifecycleStage
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 
 OK = node_pb2.RUNTIME_HEALTH_OK
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED

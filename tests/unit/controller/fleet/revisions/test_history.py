@@ -16,8 +16,8 @@ from federation.errors import NotFound, WrongState
 from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
-from tests.components import app, app_of
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.components import app, app_of
+from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
 
 OWNER = "region"
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

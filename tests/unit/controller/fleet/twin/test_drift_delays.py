@@ -9,8 +9,8 @@ from controller.fleet.twin.drift_delays import explain_delays
 from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from souverix.v1 import drift_pb2
-from tests.components import running_app
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import (
     ZONE,
     drift,

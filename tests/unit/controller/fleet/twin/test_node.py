@@ -15,8 +15,8 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.components import running_app
-from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import START_MS, MemoryController, controller_below, root_controller
 
 NODE = "nodes/n1"
 

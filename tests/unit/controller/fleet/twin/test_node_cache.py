@@ -10,7 +10,7 @@ from controller.fleet.twin import node as node_module
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import LocatedNode, NodeCache, compose_node, fill_stored_fields, find_node
 from souverix.v1 import node_pb2
-from tests.examples import seeds
+from tests.support.examples import seeds
 from tests.unit.controller.readmodel.fleets import RandomFleet
 
 

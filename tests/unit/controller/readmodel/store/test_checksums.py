@@ -12,9 +12,9 @@ import pytest
 from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
 from federation.events.aspects import ACTUAL_STATE, POLICY
 from souverix.v1 import node_pb2, policy_pb2
-from tests.components import running_app
-from tests.federation_fixture import ROOT
-from tests.federation_store import contents
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 
 

@@ -24,9 +24,9 @@ from federation.events.identifiers import Dot, Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, lifecycle_pb2, node_pb2, policy_pb2
-from tests.examples import examples
-from tests.federation_fixture import ROOT, controller_below
-from tests.federation_store import contents
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT, controller_below
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import tree_in
 from tests.unit.controller.readmodel import column_checks

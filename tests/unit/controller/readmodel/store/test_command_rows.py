@@ -25,10 +25,10 @@ from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import command_pb2
-from tests.clock import virtual_clock
-from tests.examples import examples
-from tests.federation_fixture import ROOT
-from tests.federation_store import contents
+from tests.support.clock import virtual_clock
+from tests.support.examples import examples
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 

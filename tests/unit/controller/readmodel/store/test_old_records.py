@@ -9,8 +9,8 @@ from controller.features.conflicts.api import build_conflict_message
 from federation.events import aspects
 from federation.state.table import SubjectTable
 from souverix.internal.v1 import event_pb2, facts_pb2
-from tests.federation_fixture import ROOT
-from tests.federation_store import contents
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened
 
 

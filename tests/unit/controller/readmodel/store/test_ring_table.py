@@ -21,8 +21,8 @@ from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointDelta
 from federation.storage.stored_writes import unpack_aspects
 from souverix.v1 import node_pb2
-from tests.components import running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import running_app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.readmodel.store.opened import NONCE, Log
 
 NODES = st.sampled_from(["nodes/a", "nodes/b", "nodes/c"])

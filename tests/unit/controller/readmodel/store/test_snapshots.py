@@ -14,7 +14,7 @@ from controller.readmodel.store import snapshots
 from controller.readmodel.store.connections import PAGE_BYTES
 from controller.readmodel.store.snapshots import SnapshotError, SnapshotSource
 from controller.readmodel.store.store import Store
-from tests.federation_store import contents
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import NONCE, Fault, Log, Opened, damage, distrust, offer, stored
 
 

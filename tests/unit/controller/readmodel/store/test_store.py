@@ -17,8 +17,8 @@ from controller.readmodel.store.file import StoreBatch, StoreFile
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
-from tests.federation_fixture import ROOT, MemoryController
-from tests.federation_store import contents
+from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import NONCE, Log, Opened, damage, distrust, stored
 from tools.lab.waiting import DEADLINE_S, until
 

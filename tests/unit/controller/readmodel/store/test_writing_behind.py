@@ -12,8 +12,8 @@ from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STAT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
-from tests.federation_fixture import ROOT
-from tests.federation_store import contents
+from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 

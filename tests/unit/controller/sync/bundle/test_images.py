@@ -18,7 +18,7 @@ from souverix.payloads.files import PayloadChunk, PayloadChunks, PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2, payload_pb2, policy_pb2, release_pb2
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree, tree_in

@@ -17,8 +17,8 @@ from souverix.internal.v1 import facts_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app
+from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import federation_in
 

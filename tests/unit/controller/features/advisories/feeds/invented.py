@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.advisories import affected, record
-from tests.feeds import archive_of
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import archive_of
 
 
 def flaw(id_: str, day: int, *ecosystems: str, **fields: Any) -> bytes:

@@ -22,7 +22,7 @@ from souverix.payloads.link_limits import LinkLimits
 from souverix.v1 import controller_pb2
 from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
 from souverix.v1.domain_pb2 import DomainSpec
-from tests.feeds import import_at
+from tests.support.builders.feeds import import_at
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.features.supply.sboms import running

@@ -10,8 +10,8 @@ from typing import Any
 
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.scheduling.steady_clock import utc_now
-from tests.advisories import affected, record
-from tests.feeds import archive_of, import_at
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import archive_of, import_at
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.feeds.feed_items import items_say
 from tests.unit.controller.features.advisories.feeds.invented import archive

@@ -22,8 +22,8 @@ from controller.features.advisories.feeds.archives import InvalidFeedFile, read_
 from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack, write_pack
 from controller.features.advisories.feeds.states import compute_stamp
-from tests.advisories import record
-from tests.feeds import archive_of, tar_xz_of
+from tests.support.builders.advisories import record
+from tests.support.builders.feeds import archive_of, tar_xz_of
 from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
 
 NOW_MS = 1_800_000_000_000

@@ -12,8 +12,8 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
-from tests.advisories import affected, record
-from tests.feeds import archive_of, import_at
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import archive_of, import_at
 from tests.unit.controller.features.supply.sboms.running import complete, declare, upload, web
 from tests.unit.controller.harness import Controller
 

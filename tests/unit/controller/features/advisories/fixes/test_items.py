@@ -21,7 +21,7 @@ from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, policy_pb2, rollout_pb2
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
     exempt,

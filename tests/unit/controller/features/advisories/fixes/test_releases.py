@@ -18,7 +18,7 @@ from controller.fleet.supply.trust import effective_policy, load_supply_trust
 from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2, vex_pb2, vulnerability_pb2
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     exempt,
     flaw,

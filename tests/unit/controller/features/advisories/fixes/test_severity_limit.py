@@ -9,7 +9,7 @@ import pytest
 from controller.fleet.supply.trust import effective_policy, load_supply_trust
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
-from tests.advisories import affected, case, record
+from tests.support.builders.advisories import affected, case, record
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.fixes.flawed import exempt, flaw, limit, publish, release, sbom_of
 from tests.unit.controller.features.supply.sboms.running import complete, declare, upload

@@ -19,8 +19,8 @@ from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as pb
-from tests.advisories import CASES, affected, case, record
-from tests.feeds import import_at
+from tests.support.builders.advisories import CASES, affected, case, record
+from tests.support.builders.feeds import import_at
 from tests.unit.controller.features.advisories.queries import CVE, exposures, gaps_in, learn, listing, settled
 from tests.unit.controller.features.supply.sboms.running import (
     FIXED,

@@ -15,8 +15,8 @@ import pytest
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1.vulnerability_pb2 import FindVulnerableNodesRequest
-from tests.advisories import affected, record
-from tests.feeds import import_at, tar_xz_of
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import import_at, tar_xz_of
 from tests.unit.controller.features.advisories.matching.exposures import (
     AFFECTED,
     GLIBC_CVE,

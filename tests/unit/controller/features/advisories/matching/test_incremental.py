@@ -31,9 +31,9 @@ from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Sbom
 from controller.features.supply.sboms.store import SEGMENT_SIZE, SbomStore
 from souverix.v1 import artifact_pb2
-from tests.advisories import affected, record
-from tests.examples import seeds
-from tests.feeds import archive_of
+from tests.support.builders.advisories import affected, record
+from tests.support.builders.feeds import archive_of
+from tests.support.examples import seeds
 
 NOW_MS = 1_800_000_000_000
 

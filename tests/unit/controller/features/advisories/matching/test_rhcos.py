@@ -14,7 +14,7 @@ from controller.features.supply.sboms.sbom import read_contents
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import Packages, RpmPackage
 from souverix.node.host.sbom import build_sbom_blob
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 from tests.unit.controller.features.advisories.matching.exposures import (
     AFFECTED,
     KERNEL_CVE,

@@ -9,7 +9,7 @@ from controller.features.advisories.osv.records import read_advisory
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 
 
 def evaluate_notice(id_: str, summary: str, name: str, fixed: str, installed: str) -> MatchVerdict:

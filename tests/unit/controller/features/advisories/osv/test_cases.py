@@ -19,7 +19,7 @@ from controller.features.advisories.osv.severity import SeverityLevel, SeverityR
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.advisories import CASES, case
+from tests.support.builders.advisories import CASES, case
 
 
 def yes(fixed: str, level: SeverityLevel = SeverityLevel.UNKNOWN, score: float = 0) -> MatchVerdict:

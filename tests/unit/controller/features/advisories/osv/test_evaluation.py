@@ -10,7 +10,7 @@ from controller.features.advisories.osv.evaluation import MatchStatus, UnknownRe
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.sbom import read_contents
-from tests.advisories import affected, record
+from tests.support.builders.advisories import affected, record
 
 NO, UNFIXED = "not affected", ""
 

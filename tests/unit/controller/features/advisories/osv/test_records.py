@@ -14,7 +14,7 @@ from controller.features.advisories.osv.records import MAX_EVENTS, InvalidAdviso
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.advisories import affected, case, record
+from tests.support.builders.advisories import affected, case, record
 
 OAK = affected("PyPI", "oak", "introduced=0")
 V2 = {"type": "CVSS_V2", "score": "AV:N/AC:L/Au:N/C:C/I:C/A:C"}

@@ -18,7 +18,7 @@ from controller.fleet.supply.trust import SupplyTrust, read_signer
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import sign_envelope
 from souverix.v1.vex_pb2 import VexDocumentSpec
-from tests.advisories import case
+from tests.support.builders.advisories import case
 from tests.unit.controller.features.advisories.vex.signing import (
     CVE,
     DIGEST,

@@ -21,9 +21,9 @@ from federation.events.identifiers import Key
 from souverix.console.resources.actions import build_resource_action
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, observation_pb2, vex_pb2, vulnerability_pb2
-from tests import advisories
-from tests.advisories import CASES, case
-from tests.feeds import archive_of, import_at
+from tests.support.builders import advisories
+from tests.support.builders.advisories import CASES, case
+from tests.support.builders.feeds import archive_of, import_at
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.vex.signing import (
     CVE,

@@ -13,7 +13,7 @@ from controller.features.supply.sboms.lineage import LineageRecorder
 from federation.events.aspects import INVENTORY, NODE_SBOM
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
-from tests.examples import seeds
+from tests.support.examples import seeds
 from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     HOST,

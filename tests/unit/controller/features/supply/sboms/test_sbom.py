@@ -18,7 +18,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from souverix.cli.commands.supply.artifacts import MAX_FILE_BYTES, read_sbom_file
 from souverix.client.errors import BadInput
 from souverix.trust.evidence.documents import BadDocument
-from tests.advisories import case
+from tests.support.builders.advisories import case
 
 
 def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:

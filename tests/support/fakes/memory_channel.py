@@ -20,8 +20,8 @@ from typing import Any, NamedTuple, NoReturn
 import grpc
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from tests.clock import Clock
-from tests.memory_tls import AuthContext, Credentials, ServerCredentials, handshake
+from tests.support.clock import Clock
+from tests.support.fakes.memory_tls import AuthContext, Credentials, ServerCredentials, handshake
 
 Pairs = Sequence[tuple[str, str | bytes]]
 Code = grpc.StatusCode

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine, Network
+from tests.support.processes.machine import Machine, Network
 
-BUILT = Path(__file__).parents[1] / "build" / "packages"
+BUILT = Path(__file__).parents[3] / "build" / "packages"
 
 OPERATOR, OPERATOR_ADDRESS = "operator", "192.0.2.100"
 

@@ -33,7 +33,7 @@ _PR_SET_PDEATHSIG = 1
 CONSTANTS: dict[str, float] = {}
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["__main__", __name__, "tests.preloaded"])
+_context.set_forkserver_preload(["__main__", __name__, "tests.support.processes.preloaded"])
 
 
 class ForkedProcess:
@@ -123,7 +123,7 @@ def _become(
     constants: Mapping[str, float],
 ) -> None:
     """Runs a program in the process that was forked for it."""
-    assert "tests.preloaded" in sys.modules, "the fork server ignores an `ImportError`"
+    assert "tests.support.processes.preloaded" in sys.modules, "the fork server ignores an `ImportError`"
     os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     for path, descriptor in ((out, 1), (errors, 2)):

@@ -14,7 +14,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Self
 
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 
 SECRET = bytes(range(32))
 SECRET_LINE = f"whsec_{base64.b64encode(SECRET).decode()}\n"

@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 from tests.conftest import find_program
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter, free_port
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter, free_port
 
 TOKEN = "secret"
 

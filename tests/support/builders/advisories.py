@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-CASES = Path(__file__).parent / "advisory_cases"
+CASES = Path(__file__).parents[2] / "advisory_cases"
 
 
 def case(name: str) -> bytes:

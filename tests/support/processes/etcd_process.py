@@ -11,7 +11,7 @@ from pathlib import Path
 from controller.eventlog.etcd.access import EtcdPassword
 from controller.eventlog.etcd.executable import detect_etcd_version
 from tests.conftest import find_program
-from tests.processes import ProcessStarter, RunningProcess, accepts_connections, free_port
+from tests.support.processes.starter import ProcessStarter, RunningProcess, accepts_connections, free_port
 
 
 class EtcdProcess:

@@ -13,8 +13,8 @@ import httpx
 
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import is_cosign_signature
-from tests.images import Blobs
-from tests.processes import ProcessStarter, free_port
+from tests.support.builders.images import Blobs
+from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.layers import layer
 
 ARCHITECTURES = ("amd64", "arm64")

@@ -12,7 +12,7 @@ from prometheus_client.samples import Sample
 
 from souverix.telemetry.port import Metric, Telemetry
 
-MONITORING = Path(__file__).resolve().parents[1] / "deploy" / "monitoring"
+MONITORING = Path(__file__).resolve().parents[2] / "deploy" / "monitoring"
 RULES = MONITORING / "alerts.yaml"
 DASHBOARD = MONITORING / "dashboard.json"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from tests.memory_channel import Code, Context, MemoryLink, Status
+from tests.support.fakes.memory_channel import Code, Context, MemoryLink, Status
 
 #: The headers of TCP, TLS, HTTP/2 and gRPC for one message.
 HEADER_BYTES = 90

@@ -10,9 +10,9 @@ from typing import Self
 
 import pytest
 
-from tests.machine import Machine
+from tests.support.processes.machine import Machine
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 
 _END = "the commands have ended"
 

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from souverix.dial import attempts
-from tests import memory_channel, memory_tls
+from tests.support.fakes import memory_channel, memory_tls
 from tools.lab import layout as local_layout
 from tools.lab import processes as local_processes
 
