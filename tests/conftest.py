@@ -27,7 +27,7 @@ from tests.support.clock import Clock, virtual_clock
 from tests.support.confinement import confined
 from tests.support.leftovers import OwnedConnection, delete_large_files
 from tests.support.processes.registry import Cosign, Registry, SignedImage, sign_images
-from tests.support.processes.softhsm import SoftHsm, softhsm_in
+from tests.support.processes.softhsm import SoftHsm, create_softhsm
 from tests.support.processes.starter import ProcessStarter
 from tools.lab import processes, swtpm
 
@@ -130,7 +130,7 @@ def _examples_independent_of_imports() -> Iterator[None]:
 @pytest.fixture
 def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
     """An empty PKCS#11 token."""
-    with softhsm_in(tmp_path, monkeypatch) as made:
+    with create_softhsm(tmp_path, monkeypatch) as made:
         made.create()
         yield made
 

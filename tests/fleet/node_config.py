@@ -14,5 +14,5 @@ def config_file(node: Host, component: str = APP) -> Path:
     return node.data_dir / f"config/{component}.json"
 
 
-def config_of(node: Host, component: str = APP) -> Any:
+def delivered_config(node: Host, component: str = APP) -> Any:
     return json.loads(config_file(node, component).read_text())

@@ -16,7 +16,7 @@ from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2, polic
 from tests.fleet.fleet import Controller
 from tests.support.clock import Clock
 from tools.lab.channels import open_channel
-from tools.lab.clients import reason_of
+from tools.lab.clients import error_reason
 from tools.lab.stubs import Stub
 
 
@@ -34,7 +34,7 @@ def update_policy(at: Controller, name: str, version: str, etag: str = "") -> An
     return at.api.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy))
 
 
-def policies(at: Controller, domain: str) -> dict[str, str]:
+def policy_versions(at: Controller, domain: str) -> dict[str, str]:
     """Returns the version label of each policy in a domain, by policy ID."""
     response = at.api.ListPolicies(policy_pb2.ListPoliciesRequest(domain=domain, page_size=1000))
     return {policy.id: policy.spec.version for policy in response.policies}
@@ -54,7 +54,7 @@ def only_peer(at: Controller) -> controller_pb2.Peer:
     return peer
 
 
-def backlog(at: Controller) -> int:
+def count_unacknowledged(at: Controller) -> int:
     """Returns the number of events that the controller's only peer has not acknowledged."""
     return sum(count for _, count in only_peer(at).lag.backlog.ListFields())
 
@@ -68,7 +68,7 @@ def stream_heads(at: Controller, domain: str, *, audit: bool = True) -> dict[str
     }
 
 
-def incarnation(at: Controller) -> str:
+def get_incarnation(at: Controller) -> str:
     """Returns the controller's incarnation, which increases whenever it has to abandon its streams."""
     return str(at.api.GetStatus(controller_pb2.GetStatusRequest()).incarnation)
 
@@ -76,7 +76,7 @@ def incarnation(at: Controller) -> str:
 def count_incarnations(at: Controller) -> int:
     """Returns the number of incarnations in which the controller has written, including the current one."""
     rows = at.api.ListStreams(controller_pb2.ListStreamsRequest()).streams
-    return len({incarnation(at), *(r.stream.incarnation for r in rows if r.stream.controller == at.id)})
+    return len({get_incarnation(at), *(r.stream.incarnation for r in rows if r.stream.controller == at.id)})
 
 
 def open_conflicts(at: Controller) -> list[conflict_pb2.Conflict]:
@@ -100,11 +100,11 @@ def assert_log_verifies(at: Controller) -> None:
 
 
 @contextmanager
-def rejected(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInfo[Any]]:
+def raises_rpc_error(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInfo[Any]]:
     """Asserts that a call in the block fails with this status code and `ErrorInfo.reason`."""
     with pytest.raises(grpc.RpcError) as caught:
         yield caught
-    actual = caught.value.code(), reason_of(caught.value)
+    actual = caught.value.code(), error_reason(caught.value)
     assert actual == (code, reason), f"{actual}: {caught.value.details()}"
 
 
@@ -112,7 +112,7 @@ def rejected(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInf
 def continuous_writes(at: Controller, *, interval_s: float) -> Iterator[dict[str, str]]:
     """Creates policies in the background, each on a new connection. The block fails if any write does.
 
-    Yields the acknowledged policies in the format of `policies`; the dictionary keeps growing.
+    Yields the acknowledged policies in the format of `policy_versions`; the dictionary keeps growing.
     """
     acknowledged: dict[str, str] = {}
     clock, stopping = Clock.running(), False

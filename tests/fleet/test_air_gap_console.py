@@ -23,9 +23,9 @@ from souverix.console.bundles.transfers import IDLE_TTL_S, MAX_TRANSFERS
 from souverix.console.routes import create_app
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.node_config import config_of
-from tests.fleet.replication import audit_entries, create_policy, policies, stream_heads
-from tests.process.console.consoles import text_of
+from tests.fleet.node_config import delivered_config
+from tests.fleet.replication import audit_entries, create_policy, policy_versions, stream_heads
+from tests.process.console.consoles import visible_text
 from tests.support.small_disk import MIB
 
 _RENDERER = Renderer()
@@ -137,26 +137,26 @@ def test_a_bundle_with_several_volumes_makes_a_round_trip(
     assert f'"{island.id}" selected' in at_root.get("/domains/island/bundles").text
 
     export = at_root.export(island, {"volume-size": "4MiB", "reason": "quarterly release"})
-    assert all(text in text_of(export) for text in ("Policies 1: release", digest))
+    assert all(text in visible_text(export) for text in ("Policies 1: release", digest))
     assert "quarterly release" in str(audit_entries(root, "ExportBundle"))
     first, *others = at_root.download(export, tmp_path)
 
     incomplete = at_island.upload(*others)
-    assert "earlier data is missing, such as volume 1 of" in text_of(incomplete)
+    assert "earlier data is missing, such as volume 1 of" in visible_text(incomplete)
     at_island.confirm(incomplete)
     review = at_island.upload(*others, first)
-    assert all(text in text_of(review) for text in ("policy release", "gateway 7.1", root.admin))
-    assert policies(island, "global") == {}
+    assert all(text in visible_text(review) for text in ("policy release", "gateway 7.1", root.admin))
+    assert policy_versions(island, "global") == {}
 
     assert "changes were imported" in at_island.confirm(review).text
-    assert "release" in policies(island, "global")
+    assert "release" in policy_versions(island, "global")
     assert "PRESENT" in island.ctl("get payload", digest).out
 
     create_policy(island, "island/local")
     review = at_root.upload(*at_island.download(at_island.export(root), tmp_path))
-    assert "policy local" in text_of(review)
+    assert "policy local" in visible_text(review)
     at_root.confirm(review)
-    assert "local" in policies(root, "island")
+    assert "local" in policy_versions(root, "island")
 
 
 def test_a_new_site_imports_its_first_bundle(fleet: Fleet, open_console: OpenConsole) -> None:
@@ -169,13 +169,13 @@ def test_a_new_site_imports_its_first_bundle(fleet: Fleet, open_console: OpenCon
     assert "Upload and review" in browser.get("/domains/island/bundles").text
     review = browser.upload(*fleet.root.export_bundle(island))
 
-    assert "Paused at this site: sip" in text_of(browser.confirm(review, {"pause-rollouts": "yes"}))
+    assert "Paused at this site: sip" in visible_text(browser.confirm(review, {"pause-rollouts": "yes"}))
     node = fleet.add_node("i1", island)
     fleet.advance(seconds=30)
     assert "PAUSED" in island.ctl("rollout status global/sip").out
     island.ctl("rollout resume global/sip")
     fleet.advance(seconds=30)
-    assert config_of(node) == {"port": 1}
+    assert delivered_config(node) == {"port": 1}
 
 
 def test_the_export_warns_about_a_missing_payload(
@@ -220,7 +220,7 @@ def test_invalid_files_are_explained_and_change_nothing(
         ([corrupt, valid], "corrupt.svxb could not be reviewed"),
     ):
         review = browser.upload(*files)
-        assert message in text_of(review)
+        assert message in visible_text(review)
         assert "/import" not in review.text
         assert "<b>" not in review.text
         browser.confirm(review)
@@ -248,7 +248,7 @@ def test_old_and_foreign_files_on_the_same_drive_are_skipped(
     assert f"skipped, addressed to {fleet.root.id}" in review.text
     browser.confirm(review)
 
-    assert "sip" in policies(island, "global")
+    assert "sip" in policy_versions(island, "global")
 
 
 def test_only_the_reviewed_upload_is_imported_and_only_once(
@@ -264,7 +264,7 @@ def test_only_the_reviewed_upload_is_imported_and_only_once(
     browser.confirm(reviews[0])
     browser.confirm(reviews[0])
 
-    assert policies(island, "global") == {"first": "v1"}
+    assert policy_versions(island, "global") == {"first": "v1"}
     assert len(audit_entries(island, "ImportBundle")) == import_count + 1
 
 
@@ -277,14 +277,14 @@ def test_a_bundle_is_imported_with_rollouts_paused(fleet: Fleet, island: Control
 
     review = browser.upload(*fleet.root.export_bundle(island))
     assert "Import with rollouts paused" in review.text
-    assert re.search("cannot be paused, .*: base", text_of(review))
+    assert re.search("cannot be paused, .*: base", visible_text(review))
     result = browser.confirm(review, {"pause-rollouts": "yes"})
     fleet.advance(seconds=60)
 
-    assert "Paused at this site: sip" in text_of(result)
-    assert config_of(node) == {"level": 1}
+    assert "Paused at this site: sip" in visible_text(result)
+    assert delivered_config(node) == {"level": 1}
     [rollout] = re.findall(r'Paused at this site: <a href="([^"]+)"', result.text)
-    assert "Resume" in text_of(browser.get(rollout))
+    assert "Resume" in visible_text(browser.get(rollout))
 
 
 def test_an_operator_can_import_but_not_pause(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:
@@ -296,7 +296,7 @@ def test_an_operator_can_import_but_not_pause(fleet: Fleet, island: Controller, 
     review = browser.upload(*fleet.root.export_bundle(island))
     assert "requires the domain admin role" in review.text
     browser.confirm(review, {"pause-rollouts": "yes"})
-    assert policies(island, "global") == {}
+    assert policy_versions(island, "global") == {}
 
     assert "changes were imported" in browser.confirm(review).text
 
@@ -319,7 +319,7 @@ def test_a_transfer_needs_its_session_and_the_form_token(
     assert browser.upload(bundle, token="forged").status_code == 403
 
     assert len(browser.console.transfers.list_session("")) == 2
-    assert policies(island, "global") == {}
+    assert policy_versions(island, "global") == {}
 
 
 def test_a_viewer_can_neither_export_nor_upload(fleet: Fleet, island: Controller, open_console: OpenConsole) -> None:

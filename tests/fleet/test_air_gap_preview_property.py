@@ -16,7 +16,7 @@ import pytest
 
 from souverix.trust.secret_values import PREFIX
 from tests.fleet.fleet import Controller
-from tests.fleet.replication import create_policy, policies, stream_heads, update_policy
+from tests.fleet.replication import create_policy, policy_versions, stream_heads, update_policy
 from tests.fleet.sites import Sites
 
 STRATEGY = {"maxUnavailable": 10, "soakTime": "5s"}
@@ -97,7 +97,7 @@ class History:
                 sites.wait(1)
 
         def toggle_policy(version: str) -> None:
-            if "old" in policies(root, "global"):
+            if "old" in policy_versions(root, "global"):
                 root.ctl("delete policy global/old --yes")
             else:
                 create_policy(root, "global/old", version)

@@ -31,8 +31,8 @@ from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
     create_nodes,
     create_policy,
-    policies,
-    rejected,
+    policy_versions,
+    raises_rpc_error,
     restore_snapshot,
     take_snapshot,
     update_policy,
@@ -319,7 +319,7 @@ def test_a_conflict_says_which_edit_wins(fleet: Fleet, island: Controller) -> No
     [conflict] = change.conflicts
     assert change.name == "domains/island/policies/sip"
     assert conflict.local_author == f"user:{island.admin}"
-    assert conflict.local_wins == (policies(island, "island") == {"sip": "local"})
+    assert conflict.local_wins == (policy_versions(island, "island") == {"sip": "local"})
 
 
 def test_an_edit_that_is_lost_to_a_deletion_is_a_conflict(fleet: Fleet, island: Controller) -> None:
@@ -376,10 +376,10 @@ def test_a_late_check_only_is_rejected(fleet: Fleet, island: Controller) -> None
         controller_pb2.ImportBundleRequest(check_only=True),
     ]
 
-    with rejected(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
+    with raises_rpc_error(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
         list(island.api.ImportBundle(iter(chunks)))
 
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
 
 # Volumes.
@@ -406,7 +406,7 @@ def test_a_missing_volume_is_named(fleet: Fleet, island: Controller, options: tu
     error = island.ctl("bundle import", third, *options, code=ExitCode.FAILED).err
 
     assert "such as volume 2 of 3" in error
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
 
 def test_events_after_a_missing_volume_are_not_reported_as_known(fleet: Fleet, island: Controller) -> None:
@@ -438,14 +438,14 @@ def test_an_interactive_import_lists_the_changes_and_asks(
 
     declined = island.ctl("bundle import", *bundle, stdin="n\n", code=ExitCode.INTERRUPTED)
     assert "policy global/sip created" in declined.out
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
     island.ctl("bundle import", *bundle, stdin="y\n")
-    assert "sip" in policies(island, "global")
+    assert "sip" in policy_versions(island, "global")
 
     create_policy(fleet.root, "global/web")
     assert "created" not in island.ctl("bundle import -y", *fleet.root.export_bundle(island)).out
-    assert "web" in policies(island, "global")
+    assert "web" in policy_versions(island, "global")
 
 
 # Pausing.
@@ -518,7 +518,7 @@ def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controll
     denied = island.ctl("bundle import --pause-rollouts", *bundle, user=operator, code=None)
 
     assert "requires the domain-admin role" in denied.err
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
     island.ctl("bundle import", *bundle, user=operator)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from souverix.v1 import audit_pb2
 from tests.fleet.fleet import ROOT, Fleet
-from tests.fleet.replication import incarnation
+from tests.fleet.replication import get_incarnation
 from tests.fleet.snapshots import read_snapshot
 from tools.lab.stubs import Stub
 
@@ -56,4 +56,4 @@ def test_history_is_complete_after_a_move_a_retirement_a_restart_and_a_restore(f
 
     root.restore(root.back_up())
     fleet.advance(seconds=30)
-    assert read_history(root.api) >= {(ROOT, "1"), (ROOT, incarnation(root)), ("zone", "1")}
+    assert read_history(root.api) >= {(ROOT, "1"), (ROOT, get_incarnation(root)), ("zone", "1")}

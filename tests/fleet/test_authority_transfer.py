@@ -13,7 +13,14 @@ from souverix.v1 import domain_pb2
 from souverix.v1.authority_pb2 import AUTHORITY_CLAIM_STATUS_ACTIVE as ACTIVE
 from souverix.v1.authority_pb2 import AUTHORITY_CLAIM_STATUS_FORMER as FORMER
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import audit_entries, create_policy, open_conflicts, policies, rejected, update_policy
+from tests.fleet.replication import (
+    audit_entries,
+    create_policy,
+    open_conflicts,
+    policy_versions,
+    raises_rpc_error,
+    update_policy,
+)
 
 
 def transfer(at: Controller, *, to: Controller, force: bool = False) -> None:
@@ -59,7 +66,7 @@ def test_authority_moves_to_the_region_and_back(fleet: Fleet) -> None:
     for controller in (fleet.root, region, zone):
         assert master_and_terms(controller) == (zone.id, [1, 1, 3])
         assert master_and_terms(controller, between_transfers) == (region.id, [1, 1, 2])
-        assert policies(controller, "zone") == {"sip": "v3"}
+        assert policy_versions(controller, "zone") == {"sip": "v3"}
     assert not audit_entries(fleet.root, "superseded.write", "zone")
 
 
@@ -67,7 +74,7 @@ def test_only_the_parent_transfers_authority(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
     fleet.use_local_admin(zone)
 
-    with rejected(StatusCode.PERMISSION_DENIED, "ACCESS_DENIED"):
+    with raises_rpc_error(StatusCode.PERMISSION_DENIED, "ACCESS_DENIED"):
         transfer(zone, to=fleet.root)
 
     assert authority(fleet.root) == authority(zone)
@@ -94,7 +101,7 @@ def test_late_writes_by_a_former_master_of_record_are_retained_but_lose_conflict
     fleet.advance(seconds=10)
     for controller in (fleet.root, region, zone):
         assert master_and_terms(controller) == (region.id, [1, 1, 2])
-        assert policies(controller, "zone") == {"contended": "new-master", "uncontended": "old-master"}
+        assert policy_versions(controller, "zone") == {"contended": "new-master", "uncontended": "old-master"}
     assert claims(zone) == claims(region) == [(region.id, ACTIVE)]
     [conflict] = open_conflicts(region)
     assert [write.value["version"] for write in conflict.values] == ["new-master", "old-master"]
@@ -114,14 +121,14 @@ def test_partitioned_zone_without_autonomy_refers_writers_to_the_master_of_recor
 
     fleet.partition(zone)
     fleet.advance(seconds=1)
-    with rejected(StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD") as rejection:
+    with raises_rpc_error(StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD") as rejection:
         update_policy(zone, "zone/sip", "v2")
     status, info = rpc_status.from_call(rejection.value), error_details_pb2.ErrorInfo()
     assert status is not None
     status.details[0].Unpack(info)
     assert info.metadata["master_of_record"] == root.id
     assert root.id in status.message
-    assert policies(zone, "zone") == {"sip": "v1"}
+    assert policy_versions(zone, "zone") == {"sip": "v1"}
 
     fleet.heal(zone)
     fleet.advance(seconds=10)

@@ -14,7 +14,7 @@ from souverix.node.host.linux_host import LinuxHost
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import backlog, rejected
+from tests.fleet.replication import count_unacknowledged, raises_rpc_error
 
 
 def package_list(at: Controller) -> Any:
@@ -49,7 +49,7 @@ def test_every_level_serves_the_package_list_and_sbom_of_a_node(fleet: Fleet, mo
         assert node.HasField("sbom_time")
         assert affected.version_scheme == "pypi"
         assert controller.api.GetSbomLineage(artifact_pb2.GetSbomLineageRequest(node="edge-1")).versions
-    assert backlog(zone) == 0
+    assert count_unacknowledged(zone) == 0
 
 
 def test_an_interrupted_blob_upload_resumes_in_the_next_session(fleet: Fleet) -> None:
@@ -61,20 +61,20 @@ def test_an_interrupted_blob_upload_resumes_in_the_next_session(fleet: Fleet) ->
     fleet.add_node("edge-1", zone)
     digest = package_list(fleet.root).digest
     for controller in (region, fleet.root):
-        with rejected(StatusCode.NOT_FOUND, "NOT_FOUND"):
+        with raises_rpc_error(StatusCode.NOT_FOUND, "NOT_FOUND"):
             download(controller, digest)
-    assert backlog(zone) > 0
+    assert count_unacknowledged(zone) > 0
 
     fleet.partition(zone)
     fleet.heal(zone)
     fleet.advance(seconds=10)
     for controller in (zone, region, fleet.root):
         assert sha256_digest(download(controller, digest)) == digest
-    assert backlog(zone) == 0
+    assert count_unacknowledged(zone) == 0
 
 
 def test_unknown_and_malformed_digests_are_rejected(fleet: Fleet) -> None:
-    with rejected(StatusCode.NOT_FOUND, "NOT_FOUND"):
+    with raises_rpc_error(StatusCode.NOT_FOUND, "NOT_FOUND"):
         download(fleet.root, "sha256:" + "0" * 64)
-    with rejected(StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
+    with raises_rpc_error(StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
         download(fleet.root, "../../etc/passwd")

@@ -11,7 +11,7 @@ from controller.pki.signing import Ed25519Signer
 from souverix.trust.files import write_file
 from tests.fleet.fleet import ADMIN, JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
-from tests.fleet.replication import assert_log_verifies, create_policy, policies
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions
 
 both_directions = pytest.mark.parametrize("upstream", [False, True], ids=["down", "up"])
 
@@ -31,7 +31,7 @@ def change_key(controller: Controller) -> str:
 
 def assert_syncs(exporter: Controller, importer: Controller, *options: str) -> None:
     """Asserts that a new write of the exporter takes effect at the importer."""
-    name = f"p{len(policies(exporter, exporter.name))}"
+    name = f"p{len(policy_versions(exporter, exporter.name))}"
     create_policy(exporter, f"{exporter.name}/{name}")
     exporter.send_bundle(importer, *options)
     importer.ctl(f"get policy {exporter.name}/{name}", user=ADMIN)
@@ -153,4 +153,4 @@ def test_a_zone_that_is_restored_with_its_old_key_loses_no_write(fleet: Fleet, i
         fleet.advance(seconds=RECONNECT_TIME_S)
         exporter.send_bundle(importer, "--full")
 
-    assert len(policies(fleet.root, "island")) == 3
+    assert len(policy_versions(fleet.root, "island")) == 3

@@ -13,7 +13,7 @@ from controller.pki.credentials import load_signer
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import audit_entries, create_policy, only_peer, policies, stream_heads
+from tests.fleet.replication import audit_entries, create_policy, only_peer, policy_versions, stream_heads
 from tests.support.small_disk import MIB
 
 
@@ -85,8 +85,8 @@ def test_removable_drive_can_be_reused_without_deleting_old_bundles(
         output = carry(root, island, validity)
         create_policy(island, f"island/{trip}")
         carry(island, root, validity)
-        assert trip in policies(island, "global")
-        assert trip in policies(root, "island")
+        assert trip in policy_versions(island, "global")
+        assert trip in policy_versions(root, "island")
         fleet.advance(seconds=6)
 
     assert output.count(f"skipped, addressed to {root.id}") == 2
@@ -103,7 +103,7 @@ def test_an_expired_bundle_does_not_block_other_exporters(fleet: Fleet, island: 
 
     output = root.ctl("bundle import", expired, *ship.export_bundle(root), code=ExitCode.CONFLICT)
 
-    assert "sip" in policies(root, "ship")
+    assert "sip" in policy_versions(root, "ship")
     assert f"{expired.name}: not imported, BUNDLE_EXPIRED" in output.err
 
 
@@ -149,7 +149,7 @@ def test_only_the_recipient_can_import_an_encrypted_bundle(fleet: Fleet, island:
 
     assert "BUNDLE_NOT_DECRYPTABLE" in fleet.root.send_bundle(island, "--encrypt-to", other_key, code=2).err
     fleet.root.send_bundle(island, "--encrypt-to", own_key)
-    assert policies(island, "global") == {"sip": "v1"}
+    assert policy_versions(island, "global") == {"sip": "v1"}
 
 
 def test_a_bundle_is_verified_offline_with_the_exporter_key(fleet: Fleet, island: Controller) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from souverix.trust.files import TrustFiles, read_roots
 from tests.fleet.fleet import TRUST_DOMAIN, Fleet
-from tests.fleet.replication import continuous_writes, policies
+from tests.fleet.replication import continuous_writes, policy_versions
 
 
 def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(fleet: Fleet, tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(fleet: F
     fleet.advance(seconds=30)
 
     assert "FINISHED" in root.ctl("get rotation global").out
-    assert policies(root, "zone") == written
+    assert policy_versions(root, "zone") == written
     assert root.ctl("get nodes").out.count("LIVE") == 3
     for directory in (relay.directory, relayed.data_dir, offline.data_dir):
         credentials = TrustFiles.in_directory(directory / "tls").read()

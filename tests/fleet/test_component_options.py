@@ -6,7 +6,7 @@ from typing import Any
 
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 
 
 def components(fleet: Fleet, policy: str = "global/base") -> Any:
@@ -26,8 +26,8 @@ def test_a_named_configuration_is_compared_by_key_and_delivered(fleet: Fleet) ->
 
     ctl("set domain global --no-observe-only")
     fleet.advance(seconds=3)
-    assert config_of(node, "sip") == {"expires": 600}
-    assert config_of(node, "db.eu") == {"port": 1}
+    assert delivered_config(node, "sip") == {"expires": 600}
+    assert delivered_config(node, "db.eu") == {"port": 1}
     assert "desired:" not in ctl("describe node edge-1 --summary").out
 
 
@@ -70,7 +70,7 @@ def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:
 
     assert components(fleet) == {"sip": {"targetVersion": "2", "configuration": {"proxy": "sip:host"}}}
     assert {"db=3", "db=1", "sip=2", "sip=1"} <= set(ctl("get nodes -o wide").out.split())
-    assert config_of(node, "db") == {"port": 1}
+    assert delivered_config(node, "db") == {"port": 1}
     both = ctl("set policy global/base --version 3 --version db=4", code=ExitCode.USAGE)
     assert "db or sip" in both.err
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 
 QUEUE = "/domains/global/attention"
 
@@ -74,7 +74,7 @@ def test_the_empty_queue_of_a_partitioned_zone_is_not_an_all_clear(fleet: Fleet)
     during = f"?at={datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
 
     def read(path: str) -> str:
-        return text_of(console_page(fleet, f"/domains/zone{path}", user=user))
+        return visible_text(console_page(fleet, f"/domains/zone{path}", user=user))
 
     def check_warnings(query: str) -> None:
         for path in ("", "/attention"):

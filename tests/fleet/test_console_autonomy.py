@@ -11,12 +11,12 @@ from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, graph_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 
 def read_zone(fleet: Fleet, at: Controller | None = None, query: str = "") -> str:
-    return text_of(console_page(fleet, f"/domains/zone{query}", at=at))
+    return visible_text(console_page(fleet, f"/domains/zone{query}", at=at))
 
 
 def test_both_sides_show_a_partitioned_zone_as_autonomous(fleet: Fleet) -> None:
@@ -40,9 +40,9 @@ def test_both_sides_show_a_partitioned_zone_as_autonomous(fleet: Fleet) -> None:
         assert "may set versions" in page
     assert 'class="alert"' not in console_page(fleet, "/domains/zone").text
     for path in ("/domains/global", "/domains/global/policies"):
-        assert "? unknown unreachable for" in text_of(console_page(fleet, path, at=zone))
+        assert "? unknown unreachable for" in visible_text(console_page(fleet, path, at=zone))
     nodes = console_page(fleet, "/domains/zone/nodes?filter=last_known_mode=LIVE")
-    assert "n1 was ● live 2m ago" in text_of(nodes)
+    assert "n1 was ● live 2m ago" in visible_text(nodes)
     assert "sign mode-live" not in nodes.text
 
     fleet.heal(zone)
@@ -83,7 +83,7 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     for page in (read_zone(fleet), read_zone(fleet, zone)):
         assert "↻ replaying" in page
         assert re.search(r"Replay done in [<\d ]+m [\d,]+ of [\d,]+ events", page)
-    overview = text_of(console_page(fleet, "/")).partition("Nodes ●")[0]
+    overview = visible_text(console_page(fleet, "/")).partition("Nodes ●")[0]
     assert "continuous catching up" in overview
     assert not re.search("disconnected domains|unreachable|out of contact", overview)
     replaying, api = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING, fleet.root.api
@@ -136,7 +136,7 @@ def test_a_rollout_shows_a_zone_as_returning_and_then_replaying(fleet: Fleet) ->
             fleet.advance(seconds=0.1)
             if getattr(fleet.root.api.GetDomain(request).domain.replay, field):
                 break
-        page = text_of(console_page(fleet, "/domains/global/rollouts/sip"))
+        page = visible_text(console_page(fleet, "/domains/global/rollouts/sip"))
         page = page.partition("Rollout status")[2]
         assert re.search(f"zone . {mode} Last known", page)
         assert not re.search("autonomous|unreachable|disconnected|cannot be reached", page)

@@ -8,10 +8,10 @@ import re
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 from tests.fleet.wide import add_regions
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 
 
-def outlined(fleet: Fleet, query: str, user: str) -> list[str]:
+def boundary_ids(fleet: Fleet, query: str, user: str) -> list[str]:
     page = console_page(fleet, f"/?{query}", user=user).text
     return re.findall(r'id="(?:branch/)?([^"]*)"[^>]*class="[^"]*boundary', page)
 
@@ -29,7 +29,7 @@ def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fle
     for colour, shade in {"connectivity": "was live", "health": "unknown"}.items():
         page = console_page(fleet, f"/?colour={colour}&selected=nodes/n1")
         assert re.search(f'title="n1: {shade}"[^>]*><span class="symbol shade-unknown"', page.text)
-    text = text_of(page)
+    text = visible_text(page)
     assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* queued zone local", text)
     assert "Master-of-record zone-control Autonomy full" in text
     assert "Showing the last known state, from 3m ago" in text
@@ -46,18 +46,18 @@ def test_a_zone_viewer_can_outline_an_inherited_policy(fleet: Fleet) -> None:
     zone.ctl("create policy zone/heat --node-tag indoor --config app:heat=2 --yes")
     user = fleet.add_user("vic", "viewer", "zone")
 
-    assert outlined(fleet, "outline=policy", user) == ["domains/zone"]
+    assert boundary_ids(fleet, "outline=policy", user) == ["domains/zone"]
     for domain, node in (("global", "n1"), ("zone", "n2")):  # Both policies have the same ID.
         query = f"outline=policy&boundary=domains/{domain}/policies/heat"
-        assert outlined(fleet, query, user) == [f"nodes/{node}"]
-    assert outlined(fleet, "outline=trust", user) == ["domains/zone"]
-    assert outlined(fleet, 'outline=policy&boundary="&selected=x&colour=x', user) == []
+        assert boundary_ids(fleet, query, user) == [f"nodes/{node}"]
+    assert boundary_ids(fleet, "outline=trust", user) == ["domains/zone"]
+    assert boundary_ids(fleet, 'outline=policy&boundary="&selected=x&colour=x', user) == []
 
 
 def test_healthy_zones_are_grouped_and_can_be_expanded(fleet: Fleet) -> None:
     add_regions(fleet, regions=1, zones=40)
     collapsed = console_page(fleet, "/?collapsed=domains/region-0")
-    assert "subdomain offline unhealthy nodes" in text_of(collapsed)
+    assert "subdomain offline unhealthy nodes" in visible_text(collapsed)
 
     page = console_page(fleet, "/domains/region-0")
     assert page.text.count('class="vertex ') < 20
@@ -75,11 +75,11 @@ def test_a_long_query_is_not_repeated_in_every_link(fleet: Fleet) -> None:
 def test_a_group_omits_deleted_domains_and_is_not_healthy_without_nodes(fleet: Fleet) -> None:
     for number in range(14):
         fleet.root.ctl(f"create domain d{number:02} --parent global")
-    assert "14 domains d00 … d13 0 nodes empty" in text_of(console_page(fleet, "/"))
+    assert "14 domains d00 … d13 0 nodes empty" in visible_text(console_page(fleet, "/"))
 
     fleet.root.ctl("delete domain d13")
 
-    assert "13 domains d00 … d12" in text_of(console_page(fleet, "/?selected=domains/d13"))
+    assert "13 domains d00 … d12" in visible_text(console_page(fleet, "/?selected=domains/d13"))
 
 
 def test_a_collapsed_air_gapped_region_does_not_hide_a_disconnected_zone(fleet: Fleet) -> None:
@@ -89,6 +89,6 @@ def test_a_collapsed_air_gapped_region_does_not_hide_a_disconnected_zone(fleet: 
     fleet.root.ctl("set authority region --sync manual")
     fleet.advance(seconds=20)
 
-    text = text_of(console_page(fleet, "/?collapsed=domains/region"))
+    text = visible_text(console_page(fleet, "/?collapsed=domains/region"))
     assert "manual air-gapped" in text
     assert "subdomain offline" in text

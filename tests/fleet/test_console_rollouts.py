@@ -11,9 +11,9 @@ from souverix.console.pages.attention import next_step_link
 from souverix.v1 import attention_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 from tests.fleet.wide import add_regions
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 
 POLICY, PAGE = "domains/global/policies/sip", "/domains/global/rollouts/sip"
 
@@ -39,13 +39,13 @@ def test_a_revision_is_rolled_back(fleet: Fleet, action: str, is_degraded: bool)
     fleet.advance(seconds=30)
     fleet.root.ctl("set policy global/sip --config app:port=2 --soak-time 10m --yes")
     fleet.advance(seconds=30)
-    assert config_of(node) == {"port": 2}
+    assert delivered_config(node) == {"port": 2}
     assert f"/do/{action}-rollout" in console_page(fleet, PAGE).text
 
     console_page(fleet, f"/do/{action}-rollout?name={POLICY}", {})
     fleet.advance(seconds=30)
 
-    assert config_of(node) == {"port": 1}
+    assert delivered_config(node) == {"port": 1}
     for page in (PAGE, f"/{POLICY}"):
         assert ("policy is degraded" in console_page(fleet, page).text) is is_degraded
     assert ("aborted" in console_page(fleet, "/nodes/n1").text) is is_degraded
@@ -159,11 +159,11 @@ def test_a_freeze_is_overridden_with_a_reason(fleet: Fleet) -> None:
 
     console_page(fleet, button(fleet, "Override freezes"), {})
     fleet.advance(seconds=30)
-    assert config_of(node) == {"port": 1}
+    assert delivered_config(node) == {"port": 1}
 
     page = console_page(fleet, button(fleet, "Override freezes"), {"reason": "ticket 4711"})
     fleet.advance(seconds=30)
-    assert config_of(node) == {"port": 2}
+    assert delivered_config(node) == {"port": 2}
     assert "<q>ticket 4711</q>" in page.text
 
 
@@ -229,7 +229,7 @@ def test_rows_agree_with_the_total_before_a_region_reports(fleet: Fleet) -> None
     fleet.root.ctl("create policy global/sip --config gateway:port=1 --soak-time 1h --yes")
     fleet.advance(seconds=10)
 
-    text = text_of(console_page(fleet, PAGE))
+    text = visible_text(console_page(fleet, PAGE))
 
     assert "0 of 4 4 deferred" in text
     assert text.count("0 of 1 1 deferred") == 4

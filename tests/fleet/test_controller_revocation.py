@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 from tests.fleet.replacement import rebuild, replacement_token
-from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, only_peer, policies
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, only_peer, policy_versions
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
@@ -62,7 +62,7 @@ def test_a_restored_region_keeps_the_writes_that_are_durable_at_the_root(
             fleet.advance(seconds=3)
 
     for controller in (root, region):
-        assert policies(controller, "zone").keys() == {"first", "second"}
+        assert policy_versions(controller, "zone").keys() == {"first", "second"}
         assert len(audit_entries(controller, "revocation.completed")) == 1
         assert not controller.attention("EVENTS_DROPPED")
         assert not controller.attention("STREAM_QUARANTINED")
@@ -78,13 +78,13 @@ def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
     create_policy(zone, "zone/late")
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert not policies(region, "zone")
+    assert not policy_versions(region, "zone")
 
     fleet.heal(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     for controller in (fleet.root, region):
-        assert policies(controller, "zone").keys() == {"first", "second"}
+        assert policy_versions(controller, "zone").keys() == {"first", "second"}
         assert not controller.attention("STATE_MISMATCH")
     assert "revoked" in only_peer(zone).last_error
     assert not region.attention("STREAM_QUARANTINED")
@@ -102,7 +102,7 @@ def test_the_root_reports_what_an_early_cut_voids(fleet: Fleet, cut_by: str) -> 
     fleet.heal(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert policies(fleet.root, "zone") == policies(region, "zone") == {}
+    assert policy_versions(fleet.root, "zone") == policy_versions(region, "zone") == {}
     assert voided_requests(fleet.root) == {"request-1", "request-2"}
     item, *_ = fleet.root.attention("EVENTS_DROPPED")
     assert "request-1" in fleet.root.ctl(item.next_step.removeprefix("souverixctl ")).out
@@ -122,7 +122,7 @@ def test_recovered_events_keep_their_first_arrival_time(fleet: Fleet, transport:
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     for controller in (fleet.root, region):
-        assert policies(controller, "zone").keys() == {"first"}
+        assert policy_versions(controller, "zone").keys() == {"first"}
         assert voided_requests(controller) == {"request-2"}
 
 
@@ -146,7 +146,7 @@ def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(fleet: Fleet, is
     for port in (2, 3, 4):
         region.ctl(f"set policy region/sip --config app:port={port} --yes")
     fleet.advance(seconds=15)
-    assert config_of(node)["port"] == 4
+    assert delivered_config(node)["port"] == 4
     if is_paused_locally:
         zone.ctl("rollout pause region/sip --in zone --reason suspicious")
 
@@ -155,11 +155,11 @@ def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(fleet: Fleet, is
     fleet.advance(seconds=5)
     rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert is_paused_locally or config_of(node)["port"] == 1
+    assert is_paused_locally or delivered_config(node)["port"] == 1
 
     region.ctl("set policy region/sip --config app:port=5 --yes")
     fleet.advance(seconds=15)
-    assert config_of(node)["port"] == 5
+    assert delivered_config(node)["port"] == 5
     assert "COMPLETED" in region.ctl("rollout status region/sip").out
 
 
@@ -191,10 +191,10 @@ def test_a_zone_is_replaced_in_recovery_mode(fleet: Fleet, was_rebuilt: bool) ->
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
     for controller in (root, region, new):
-        assert policies(controller, "zone").keys() == {"durable", "new"}
+        assert policy_versions(controller, "zone").keys() == {"durable", "new"}
         assert not controller.attention("STATE_MISMATCH")
     assert audit_entries(root, "revocation.completed")
-    assert not policies(old, "global")
+    assert not policy_versions(old, "global")
 
 
 def test_a_replacement_outranks_a_lost_ca_record_despite_a_slow_clock(fleet: Fleet) -> None:
@@ -269,7 +269,7 @@ def test_a_revocation_in_recovery_mode_covers_a_host_that_the_backup_lacks(fleet
         fleet.heal(controller)
         fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
-    assert policies(root, "zone").keys() == policies(region, "zone").keys() == {"durable"}
+    assert policy_versions(root, "zone").keys() == policy_versions(region, "zone").keys() == {"durable"}
 
 
 def test_the_root_shows_a_loss_once_although_every_ancestor_reports_it(fleet: Fleet) -> None:

@@ -6,7 +6,7 @@ from grpc import StatusCode
 
 from souverix.v1 import command_pb2, domain_pb2, node_pb2
 from tests.fleet.fleet import ADMIN, Fleet
-from tests.fleet.replication import assert_log_verifies, create_policy, policies, rejected, update_policy
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions, raises_rpc_error, update_policy
 
 
 def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
@@ -22,8 +22,8 @@ def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
     masters = {domain.id: domain.authority.record.master_of_record for domain in domains}
     assert masters == {"global": root.id, "region": region.id, "zone": zone.id}
     for controller in (root, region, zone):
-        assert policies(controller, "global") == {"base": "v1"}
-        assert policies(controller, "zone") == {"sip": "v1"}
+        assert policy_versions(controller, "global") == {"base": "v1"}
+        assert policy_versions(controller, "zone") == {"sip": "v1"}
         assert_log_verifies(controller)
 
 
@@ -37,17 +37,17 @@ def test_write_is_forwarded_to_the_master_of_record_and_immediately_readable(fle
         assert receipt.controller == zone.id
         assert not receipt.unconfirmed
         assert not receipt.arrival_pending
-        assert policies(controller, "zone")[name] == policies(zone, "zone")[name] == "v1"
+        assert policy_versions(controller, "zone")[name] == policy_versions(zone, "zone")[name] == "v1"
         update_policy(controller, f"zone/{name}", "v2")
-        assert policies(controller, "zone")[name] == "v2"
+        assert policy_versions(controller, "zone")[name] == "v2"
 
 
 def test_a_controller_rejects_writes_outside_its_subtree(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
 
-    with rejected(StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED"):
+    with raises_rpc_error(StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED"):
         create_policy(zone, "global/sip")
-    with rejected(StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD") as rejection:
+    with raises_rpc_error(StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD") as rejection:
         create_policy(zone, "no-such-domain/sip")
     assert "no-such-domain" in rejection.value.details()
 
@@ -57,7 +57,7 @@ def test_a_controller_rejects_writes_outside_its_subtree(fleet: Fleet) -> None:
         controller.configure({"access.mode": "off"})
         controller.restart()
     fleet.advance(seconds=3)
-    with rejected(StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE"):
+    with raises_rpc_error(StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE"):
         create_policy(zone, "global/sip")
 
 
@@ -68,7 +68,7 @@ def test_a_repeated_request_is_executed_once(fleet: Fleet) -> None:
     assert second.receipt.repeated_request
     assert second.receipt.commit_offset == first.receipt.commit_offset
     assert second.policy.etag == first.policy.etag
-    with rejected(StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED"):
+    with raises_rpc_error(StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED"):
         create_policy(fleet.root, "global/other", request_id="request-1")
 
 
@@ -76,10 +76,10 @@ def test_a_write_with_a_stale_etag_is_rejected_and_audited(fleet: Fleet) -> None
     etag = create_policy(fleet.root, "global/sip").policy.etag
     update_policy(fleet.root, "global/sip", "v2", etag)
 
-    with rejected(StatusCode.ABORTED, "ETAG_MISMATCH"):
+    with raises_rpc_error(StatusCode.ABORTED, "ETAG_MISMATCH"):
         update_policy(fleet.root, "global/sip", "v3", etag)
 
-    assert policies(fleet.root, "global") == {"sip": "v2"}
+    assert policy_versions(fleet.root, "global") == {"sip": "v2"}
     assert "ETAG_MISMATCH" in fleet.root.ctl("get audit --by", f"user:{ADMIN}", "-o", "json").out
 
 

@@ -14,7 +14,7 @@ from tests.fleet.replication import (
     create_policy,
     only_peer,
     open_conflicts,
-    policies,
+    policy_versions,
     restore_snapshot,
     stream_heads,
     take_snapshot,
@@ -51,7 +51,7 @@ def test_both_sides_report_a_forgotten_zone_until_it_is_admitted(fleet: Fleet) -
     root.confirm_membership("--admit", "zone-control")
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert policies(root, "zone").keys() == {"before", "meanwhile"}
+    assert policy_versions(root, "zone").keys() == {"before", "meanwhile"}
     assert len(audit_entries(root, "CreatePolicy", "zone")) == 2
     [admitted] = audit_entries(root, "controller.admitted")
     assert (admitted.record.principal, admitted.record.resource) == ("user:alice", "domains/zone")
@@ -113,7 +113,7 @@ def test_a_grant_reveals_a_disk_rollback(fleet: Fleet) -> None:
     fleet.root.confirm_membership("--admit", "zone")
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
 
 
 def test_a_zone_that_was_rebuilt_after_the_backup_displaces_its_old_host_again(fleet: Fleet) -> None:
@@ -133,7 +133,7 @@ def test_a_zone_that_was_rebuilt_after_the_backup_displaces_its_old_host_again(f
     root.confirm_membership("--admit", "zone")
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert policies(root, "zone").keys() == {"genuine"}
+    assert policy_versions(root, "zone").keys() == {"genuine"}
     assert "withdrawn" in only_peer(old).last_error
 
 
@@ -174,7 +174,7 @@ def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(fleet: Fleet, tmp_pat
     zone.send_bundle(root, "--full")
     root.send_bundle(zone)
 
-    assert policies(root, "zone") == {"before": "v1"}
+    assert policy_versions(root, "zone") == {"before": "v1"}
     assert stream_heads(zone, "zone", audit=False) == stream_heads(root, "zone", audit=False)
 
 

@@ -17,13 +17,13 @@ from souverix.v1.node_pb2 import NODE_VIEW_BASIC, NODE_VIEW_FULL, ListNodesReque
 from tests.fleet.applications import INSPECT_INTERVAL_S, Application, Applications, limit_load
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import assert_log_verifies, backlog
+from tests.fleet.replication import assert_log_verifies, count_unacknowledged
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 HOUR_S = 3600
 
 
-class Site:
+class GaugeSite:
     """A zone with the node `edge`, whose load of 1 is published, and whose load of 2 is held."""
 
     def __init__(self, fleet: Fleet, patch: pytest.MonkeyPatch, zone: Controller) -> None:
@@ -48,14 +48,14 @@ def get_load(at: Controller) -> int:
 
 
 @pytest.fixture
-def site(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Site:
+def site(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> GaugeSite:
     share_logs_between_replicas(monkeypatch)
-    site = Site(fleet, monkeypatch, fleet.add_controller("zone"))
+    site = GaugeSite(fleet, monkeypatch, fleet.add_controller("zone"))
     assert (get_load(site.zone), get_load(fleet.root)) == (2, 1)
     return site
 
 
-def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(fleet: Fleet, site: Site) -> None:
+def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(fleet: Fleet, site: GaugeSite) -> None:
     root = fleet.root
     fleet.advance(seconds=120)
 
@@ -65,7 +65,7 @@ def test_a_held_gauge_is_dated_upstream_and_leaves_the_link_in_sync(fleet: Fleet
     assert row["GAUGE AGE"]
     assert re.search(r"app\.load: 1.*reported .*2 ?m.* ago", console_page(fleet, "/nodes/edge").text)
     assert "local_report" in site.zone.ctl("get observations edge -o json").out
-    assert backlog(site.zone) == 0
+    assert count_unacknowledged(site.zone) == 0
     assert "VERIFIED" in root.ctl("get controllers").out
     assert_log_verifies(site.zone)
 
@@ -81,7 +81,7 @@ def restore(zone: Controller) -> None:
 
 @pytest.mark.parametrize("disrupt", [Controller.restart, Controller.change_key, fail_over, restore])
 def test_an_offline_nodes_held_gauge_is_published_with_its_original_time(
-    fleet: Fleet, site: Site, disrupt: Callable[[Controller], object]
+    fleet: Fleet, site: GaugeSite, disrupt: Callable[[Controller], object]
 ) -> None:
     gauge_time = site.zone.node("edge").gauge_time
     site.node.stop()
@@ -94,7 +94,7 @@ def test_an_offline_nodes_held_gauge_is_published_with_its_original_time(
     assert (get_load(fleet.root), fleet.root.node("edge").gauge_time) == (2, gauge_time)
 
 
-def test_an_agent_repeats_a_gauge_that_a_restore_has_lost(fleet: Fleet, site: Site) -> None:
+def test_an_agent_repeats_a_gauge_that_a_restore_has_lost(fleet: Fleet, site: GaugeSite) -> None:
     backup = site.zone.back_up()
     site.set_load(3)
     site.zone.restore(backup)
@@ -102,7 +102,7 @@ def test_an_agent_repeats_a_gauge_that_a_restore_has_lost(fleet: Fleet, site: Si
     assert get_load(site.zone) == get_load(fleet.root) == 3
 
 
-def test_new_limits_crossings_and_state_changes_go_upstream_at_once(fleet: Fleet, site: Site) -> None:
+def test_new_limits_crossings_and_state_changes_go_upstream_at_once(fleet: Fleet, site: GaugeSite) -> None:
     root = fleet.root
     limit_load(root, 10)
     fleet.advance(seconds=2)
@@ -119,7 +119,7 @@ def test_new_limits_crossings_and_state_changes_go_upstream_at_once(fleet: Fleet
     assert get_load(root) == 7
 
 
-def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time(fleet: Fleet, site: Site) -> None:
+def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time(fleet: Fleet, site: GaugeSite) -> None:
     root = fleet.root
     fleet.advance(seconds=120)
     fleet.partition(site.zone)
@@ -159,7 +159,7 @@ def count_unknown(at: Controller) -> tuple[int, int]:
     ("maximum", "state", "restarts"), [(1, "DRIFTING", False), (5, "IN_SPEC", False), (5, "IN_SPEC", True)]
 )
 def test_a_limit_is_met_only_as_of_the_gauge_time_until_a_connected_zone_acknowledges_it(
-    fleet: Fleet, site: Site, maximum: int, state: str, restarts: bool
+    fleet: Fleet, site: GaugeSite, maximum: int, state: str, restarts: bool
 ) -> None:
     root = fleet.root
     with pytest.MonkeyPatch.context() as patch:
@@ -190,7 +190,7 @@ def test_a_limit_is_met_only_as_of_the_gauge_time_until_a_connected_zone_acknowl
         assert root.api.ListNodes(request).nodes
 
 
-def test_filters_in_the_zone_use_the_held_battery_charge(fleet: Fleet, site: Site) -> None:
+def test_filters_in_the_zone_use_the_held_battery_charge(fleet: Fleet, site: GaugeSite) -> None:
     for load, battery_pct in ((3, 90), (4, 50)):
         site.node.hardware.battery_pct = battery_pct
         site.set_load(load)
@@ -201,7 +201,7 @@ def test_filters_in_the_zone_use_the_held_battery_charge(fleet: Fleet, site: Sit
     assert fleet.root.attention("NODE_BATTERY_LOW")
 
 
-def test_a_held_gauge_follows_a_site_move(fleet: Fleet, site: Site) -> None:
+def test_a_held_gauge_follows_a_site_move(fleet: Fleet, site: GaugeSite) -> None:
     region = fleet.add_controller("region", level="regional")
     site.node.stop()
     fleet.root.ctl("federation move zone --new-parent region --as moved")
@@ -209,7 +209,7 @@ def test_a_held_gauge_follows_a_site_move(fleet: Fleet, site: Site) -> None:
     assert get_load(region) == get_load(fleet.root) == 2
 
 
-def test_a_held_gauge_follows_a_live_node_into_a_stricter_domain(fleet: Fleet, site: Site) -> None:
+def test_a_held_gauge_follows_a_live_node_into_a_stricter_domain(fleet: Fleet, site: GaugeSite) -> None:
     root = fleet.root
     site.zone.ctl("create domain cell --parent zone")
     limit_load(site.zone, 1, domain="cell")
@@ -226,7 +226,7 @@ def test_a_held_gauge_follows_a_live_node_into_a_stricter_domain(fleet: Fleet, s
 
 
 def test_a_node_that_the_parent_moves_keeps_its_published_gauge_until_it_reports_again(
-    fleet: Fleet, site: Site
+    fleet: Fleet, site: GaugeSite
 ) -> None:
     root = fleet.root
     site.zone.ctl("create domain cell --parent zone")
@@ -244,7 +244,7 @@ def test_a_node_that_the_parent_moves_keeps_its_published_gauge_until_it_reports
     assert get_load(site.zone) == get_load(root) == 2
 
 
-def test_a_held_gauge_is_published_before_a_later_inventory(fleet: Fleet, site: Site) -> None:
+def test_a_held_gauge_is_published_before_a_later_inventory(fleet: Fleet, site: GaugeSite) -> None:
     site.node.hardware.replace_board("new")
     site.skip(DEFAULT_REPORT_INTERVAL_S)
     assert fleet.root.node("edge").inventory.hardware.serial == "new"
@@ -254,7 +254,7 @@ def test_a_held_gauge_is_published_before_a_later_inventory(fleet: Fleet, site: 
 def test_a_bundle_has_the_latest_gauges(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     island = fleet.add_air_gapped_controller("island")
     fleet.root.send_bundle(island)
-    Site(fleet, monkeypatch, island)
+    GaugeSite(fleet, monkeypatch, island)
     assert "local_report" in island.node("edge").observations.last_event_ref
 
     island.send_bundle(fleet.root)

@@ -9,7 +9,14 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1.sync_pb2 import StreamPosition
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import audit_entries, create_policy, incarnation, policies, restore_snapshot, take_snapshot
+from tests.fleet.replication import (
+    audit_entries,
+    create_policy,
+    get_incarnation,
+    policy_versions,
+    restore_snapshot,
+    take_snapshot,
+)
 
 #: Long enough for an agent or a child to redial twice.
 RECONNECT_TIME_S = 30
@@ -37,7 +44,7 @@ def test_agents_reveal_a_disk_rollback_once_without_any_peer(fleet: Fleet, is_re
     root.restart()
     fleet.advance(seconds=RECONNECT_TIME_S)
     late.stop()
-    assert incarnation(root) == "1"
+    assert get_incarnation(root) == "1"
 
     restore_snapshot(root, snapshot)
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -61,12 +68,12 @@ def test_agent_reveals_a_restore_with_a_higher_number(fleet: Fleet, skews_s: tup
         node.stop()
         root.clock_skew_s = skew_s
         root.restore(backup)
-        incarnations.append(incarnation(root))
+        incarnations.append(get_incarnation(root))
         node.start()
         fleet.advance(seconds=RECONNECT_TIME_S)
 
     first, second = incarnations
-    assert "1" < second < first < incarnation(root)
+    assert "1" < second < first < get_incarnation(root)
     assert_node_obeys(root)
 
 
@@ -91,21 +98,21 @@ def test_peer_reveals_a_restore_with_a_higher_number(fleet: Fleet, domain: str, 
     backup = restored.back_up()
     restored.clock_skew_s = SKEW_S
     restored.restore(backup)
-    first = incarnation(restored)
+    first = get_incarnation(restored)
     create_policy(restored, f"{domain}/first")
     sync()
     restored.clock_skew_s = 0
     restored.restore(backup)
     create_policy(restored, f"{domain}/second")
-    assert incarnation(restored) < first
+    assert get_incarnation(restored) < first
 
     if not has_link:
         assert "LOG_ROLLED_BACK" in peer.send_bundle(restored, "--full", code=4).err
         fleet.advance(seconds=5)
     sync()
 
-    assert incarnation(restored) > first
-    assert policies(root, domain) == policies(zone, domain) == {"first": "v1", "second": "v1"}
+    assert get_incarnation(restored) > first
+    assert policy_versions(root, domain) == policy_versions(zone, domain) == {"first": "v1", "second": "v1"}
 
 
 def test_agent_accepts_a_controller_whose_restore_has_undone_a_move(fleet: Fleet) -> None:
@@ -136,4 +143,4 @@ def test_a_parent_cannot_use_up_a_childs_incarnations(
 
     assert "cannot have reached" in root.send_bundle(zone, code=None).err
 
-    assert incarnation(zone) == "1"
+    assert get_incarnation(zone) == "1"

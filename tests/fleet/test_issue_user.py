@@ -10,7 +10,7 @@ from controller.scheduling.steady_clock import utc_now
 from souverix.trust.files import TrustFiles, write_ca
 from souverix.trust.keys import to_pem
 from tests.fleet.fleet import Fleet
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 
 def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet: Fleet) -> None:
@@ -24,7 +24,7 @@ def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet:
 
     active = KeyStore(root.data_dir).load_ca(utc_now())
     assert active is not None
-    configured, ca_dir = authority_below(active, "other", utc_now()), fleet.directory / "ca"
+    configured, ca_dir = create_child_ca(active, "other", utc_now()), fleet.directory / "ca"
     ca_dir.mkdir()
     write_ca(ca_dir, configured.certificates, to_pem(configured.key))
     tls_dir = shutil.copytree(root.data_dir / KEY_DIRECTORY, fleet.directory / "tls")

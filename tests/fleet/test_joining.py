@@ -15,7 +15,7 @@ from souverix.v1 import controller_pb2
 from tests.fleet.fleet import ADMIN, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_policy, only_peer
 from tests.fleet.runtime import Host, Output, run_command
-from tests.support.builders.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins_text
 
 
 def files_on(host: Host) -> dict[Path, bytes]:
@@ -109,7 +109,7 @@ def test_only_the_same_host_can_repeat_an_interrupted_join(fleet: Fleet, tmp_pat
 def test_a_repeated_node_join_keeps_existing_settings_and_installs_pins(fleet: Fleet, tmp_path: Path) -> None:
     settings, owner_pins = tmp_path / "node.toml", tmp_path / "pins.toml"
     settings.write_text("[telemetry]\nsampling_ratio = 0.5\n")
-    owner_pins.write_text(pins(Signer("build").pinned("*")))
+    owner_pins.write_text(pins_text(Signer("build").pinned("*")))
     token = fleet.root.create_token("--node", "edge-1")
 
     files = ("--config", settings, "--pins", owner_pins, "--state-dir", tmp_path / "state")

@@ -10,7 +10,7 @@ from souverix.node.main import main as souverix_node
 from souverix.v1.node_pb2 import MoveNodeRequest
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replacement import rebuild
-from tests.fleet.replication import create_nodes, create_policy, policies
+from tests.fleet.replication import create_nodes, create_policy, policy_versions
 from tests.fleet.runtime import run_command
 
 SETTLE_S = 70
@@ -30,7 +30,7 @@ def test_a_voided_transfer_does_not_hide_the_writes_of_an_honest_zone(fleet: Fle
     fleet.advance(seconds=SETTLE_S)
     create_policy(zone, "zone/after", durable_at="global")
 
-    assert [sorted(policies(each, "zone")) for each in (root, region, zone)] == [["after", "before"]] * 3
+    assert [sorted(policy_versions(each, "zone")) for each in (root, region, zone)] == [["after", "before"]] * 3
 
 
 def test_bundles_return_root_events_that_only_a_grandchild_has(fleet: Fleet) -> None:
@@ -52,7 +52,7 @@ def test_bundles_return_root_events_that_only_a_grandchild_has(fleet: Fleet) -> 
         source.send_bundle(target, "--full", code=None)
         fleet.advance(seconds=10)
 
-    assert [policies(each, "global") for each in (root, zone)] == [{"sip": "v1"}] * 2
+    assert [policy_versions(each, "global") for each in (root, zone)] == [{"sip": "v1"}] * 2
 
 
 def test_a_node_survives_a_restore_that_recovers_half_of_its_move(fleet: Fleet) -> None:
@@ -140,7 +140,7 @@ def test_a_site_asks_for_a_full_bundle_after_losing_acknowledged_events(fleet: F
 
     root.send_bundle(site, "--full")
     fleet.advance(seconds=SETTLE_S)
-    assert sorted(policies(site, "global")) == ["first", "second"]
+    assert sorted(policy_versions(site, "global")) == ["first", "second"]
     assert not site.attention("BUNDLE_INCOMPLETE")
 
 

@@ -17,7 +17,7 @@ from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1.signing_key_pb2 import GetRootChainRequest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import destroy
-from tests.fleet.replication import assert_log_verifies, create_policy, policies
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions
 
 
 def configure(fleet: Fleet, zone: Controller, generation: int) -> str:
@@ -88,5 +88,5 @@ def test_a_zone_with_a_custom_id_and_an_offline_ca_is_replaced(fleet: Fleet, is_
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     for controller in (root, zone):
-        assert policies(controller, "zone").keys() == {"before", "after"}
+        assert policy_versions(controller, "zone").keys() == {"before", "after"}
         assert_log_verifies(controller)

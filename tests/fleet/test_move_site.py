@@ -14,7 +14,7 @@ from souverix.node.main import main as souverix_node
 from souverix.trust.files import TrustFiles
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replacement import destroy, rebuild
-from tests.fleet.replication import create_policy, policies
+from tests.fleet.replication import create_policy, policy_versions
 from tests.fleet.runtime import run_command
 
 MOVE = ("federation", "move", "zone", "--new-parent", "region-b", "--as", "zone-b")
@@ -78,7 +78,7 @@ def test_a_restored_coordinator_creates_the_lost_successor_again(fleet: Fleet, z
     fleet.advance(seconds=120)
 
     assert "DONE" in root.ctl("get move zone").out
-    assert policies(root, "moved") == {"sip": "v1"}
+    assert policy_versions(root, "moved") == {"sip": "v1"}
     assert "SUCCEEDED" in root.ctl("command ping edge --wait").out
     assert not root.attention("CHILD_UNKNOWN")
 
@@ -108,7 +108,7 @@ def test_a_move_does_not_pass_on_a_revoked_key(fleet: Fleet, zone: Controller) -
     rebuild(fleet, zone)
 
     assert "CANCELLED" in root.ctl("get move zone").out
-    assert (zone.node_ids(), policies(zone, "zone")) == (["edge"], {"sip": "v1"})
+    assert (zone.node_ids(), policy_versions(zone, "zone")) == (["edge"], {"sip": "v1"})
     assert not root.attention("MOVE_STALLED")
 
 
@@ -131,7 +131,7 @@ def test_a_site_returns_after_a_revocation_voids_its_whole_move(fleet: Fleet) ->
     fleet.advance(seconds=20)
     create_policy(zone, "zone/after", durable_at="global")
 
-    assert sorted(policies(zone, "zone")) == ["after", "sip"]
+    assert sorted(policy_versions(zone, "zone")) == ["after", "sip"]
     assert not region.attention("MOVE_STALLED")
 
 

@@ -9,7 +9,7 @@ from souverix.console.pages.search import search_filter
 from souverix.node.main import main as souverix_node
 from souverix.v1 import node_pb2
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import rejected
+from tests.fleet.replication import raises_rpc_error
 from tests.fleet.runtime import Output, run_command
 
 NO_ATTRIBUTES = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
@@ -102,7 +102,7 @@ def test_machine_cannot_claim_a_declared_node_name(fleet: Fleet, zone: Controlle
 
 def test_machine_cannot_squat_on_a_name_that_is_declared_later(fleet: Fleet, zone: Controller) -> None:
     enroll(fleet, zone, "till", zone.create_token())
-    with rejected(grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"):
+    with raises_rpc_error(grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"):
         zone.api.CreateNode(node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]}))
 
 

@@ -58,7 +58,7 @@ def read_cells(*cells: str) -> Status:
     return Status(states[0], states[1], " or ".join(sorted(ages)))
 
 
-class Site:
+class ObservedZone:
     """A zone with one healthy node that follows a policy, observed from the root."""
 
     def __init__(self, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,11 +127,11 @@ class Site:
 
 
 @pytest.fixture
-def site(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Site:
-    return Site(fleet, monkeypatch)
+def site(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> ObservedZone:
+    return ObservedZone(fleet, monkeypatch)
 
 
-def test_a_node_that_never_reported_is_unknown(fleet: Fleet, site: Site) -> None:
+def test_a_node_that_never_reported_is_unknown(fleet: Fleet, site: ObservedZone) -> None:
     site.root.ctl("create domain depot --parent global")
     site.root.ctl("create node spare --domain depot")
     fleet.advance(seconds=10)
@@ -140,7 +140,7 @@ def test_a_node_that_never_reported_is_unknown(fleet: Fleet, site: Site) -> None
 
 
 @pytest.mark.parametrize("outage", ["stopped agent", "offline node", "partitioned zone"])
-def test_good_status_is_last_known_during_an_outage(fleet: Fleet, site: Site, outage: str) -> None:
+def test_good_status_is_last_known_during_an_outage(fleet: Fleet, site: ObservedZone, outage: str) -> None:
     host = site.zone if outage == "partitioned zone" else site.node
     if outage == "stopped agent":
         host.stop()
@@ -165,7 +165,7 @@ def test_good_status_is_last_known_during_an_outage(fleet: Fleet, site: Site, ou
     site.assert_status(GOOD)
 
 
-def test_describe_labels_every_last_known_status(fleet: Fleet, site: Site) -> None:
+def test_describe_labels_every_last_known_status(fleet: Fleet, site: ObservedZone) -> None:
     site.node.stop()
     fleet.advance(seconds=OUTAGE_S)
 
@@ -177,7 +177,7 @@ def test_describe_labels_every_last_known_status(fleet: Fleet, site: Site) -> No
     assert re.findall(r"(?m)^\S.*(?<!was )\b(?:OK|IN_SPEC)\b(?! \(report).*", text) == []
 
 
-def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: Site) -> None:
+def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: ObservedZone) -> None:
     site.node.configure({"connect_interval_s": 600})
     site.node.restart()
     fleet.advance(seconds=OUTAGE_S + 30)
@@ -187,7 +187,9 @@ def test_a_node_is_last_known_between_scheduled_connections(fleet: Fleet, site: 
     assert re.match("SAFE .* last scheduled connection", site.root.ctl("get advice global/sip").out)
 
 
-def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stopped(fleet: Fleet, site: Site) -> None:
+def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stopped(
+    fleet: Fleet, site: ObservedZone
+) -> None:
     for change, shown, counted in ((fleet.partition, LAST_KNOWN_GOOD, UNKNOWN), (fleet.heal, GOOD, GOOD)):
         site.exporter.stop()
         change(site.zone)
@@ -198,7 +200,7 @@ def test_export_catches_up_with_a_partition_that_starts_or_ends_while_it_is_stop
         site.assert_status(shown, counted)
 
 
-def test_problems_still_count_while_a_node_is_offline(fleet: Fleet, site: Site) -> None:
+def test_problems_still_count_while_a_node_is_offline(fleet: Fleet, site: ObservedZone) -> None:
     site.health = node_pb2.RUNTIME_HEALTH_FAILED
     site.node.restart()
     fleet.advance(seconds=10)
@@ -209,7 +211,7 @@ def test_problems_still_count_while_a_node_is_offline(fleet: Fleet, site: Site) 
     site.assert_status(Status("FAILED", "DRIFTING", "2m"), counted=Status("FAILED", "DRIFTING"))
 
 
-def test_a_node_that_awaits_its_wave_is_out_of_date(fleet: Fleet, site: Site) -> None:
+def test_a_node_that_awaits_its_wave_is_out_of_date(fleet: Fleet, site: ObservedZone) -> None:
     fleet.add_node("canary")
     site.root.ctl("set policy global/sip --config app:port=2 --wave id=canary --soak-time 1h --yes")
     fleet.advance(seconds=30)
@@ -221,14 +223,14 @@ def test_a_node_that_awaits_its_wave_is_out_of_date(fleet: Fleet, site: Site) ->
     assert "OUT_OF_DATE" in site.root.ctl("get drift zone").out
 
 
-def test_a_node_without_a_desired_component_is_not_in_spec(fleet: Fleet, site: Site) -> None:
+def test_a_node_without_a_desired_component_is_not_in_spec(fleet: Fleet, site: ObservedZone) -> None:
     site.root.ctl("set policy global/sip --version spi=2 --yes")
     fleet.advance(seconds=30)
 
     site.assert_status(Status("OK", "UNKNOWN"))
 
 
-def test_a_dead_node_is_no_evidence_for_advice_or_the_graph(fleet: Fleet, site: Site) -> None:
+def test_a_dead_node_is_no_evidence_for_advice_or_the_graph(fleet: Fleet, site: ObservedZone) -> None:
     def read_claims() -> tuple[str, bool]:
         graph = site.root.ctl("get graph nodes/n1 -o json").out
         return site.root.ctl("get advice global/sip").out.split()[0], "RUNTIME_HEALTH_OK" in graph

@@ -11,15 +11,15 @@ from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import (
     assert_log_verifies,
     audit_entries,
-    backlog,
+    count_unacknowledged,
     create_nodes,
     create_policy,
     open_conflicts,
-    policies,
+    policy_versions,
     stream_heads,
     update_policy,
 )
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 
@@ -34,7 +34,7 @@ def test_conflicting_writes_converge_and_the_losing_value_can_be_restored(fleet:
     fleet.heal(zone)
     fleet.advance(seconds=10)
 
-    assert policies(root, "zone") == policies(zone, "zone") == {"sip": "by-root"}
+    assert policy_versions(root, "zone") == policy_versions(zone, "zone") == {"sip": "by-root"}
     assert open_conflicts(root)
     assert audit_entries(zone, "conflict.recorded")
     [conflict] = open_conflicts(zone)
@@ -48,7 +48,7 @@ def test_conflicting_writes_converge_and_the_losing_value_can_be_restored(fleet:
     )
     assert zone.api.RestoreConflictValue(restore).conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
     fleet.advance(seconds=3)
-    assert policies(root, "zone") == policies(zone, "zone") == {"sip": "by-zone"}
+    assert policy_versions(root, "zone") == policy_versions(zone, "zone") == {"sip": "by-zone"}
     assert not open_conflicts(root)
 
 
@@ -65,7 +65,7 @@ def test_a_write_for_a_partitioned_zone_is_unconfirmed_until_the_zone_has_it(fle
     fleet.heal(zone)
     fleet.advance(seconds=10)
     for controller in (root, zone):
-        assert policies(controller, "zone") == {"by-root": "v1", "by-zone": "v1"}
+        assert policy_versions(controller, "zone") == {"by-root": "v1", "by-zone": "v1"}
         assert not controller.api.GetPolicy(request).policy.unconfirmed
 
 
@@ -86,7 +86,7 @@ def test_streams_converge_after_repeated_interruptions(fleet: Fleet) -> None:
         fleet.advance(seconds=link.round_trip_s * 0.9)
         link.reset()
         assert stream_heads(root, "zone") != before
-        assert backlog(zone) >= 50
+        assert count_unacknowledged(zone) >= 50
         fleet.advance(seconds=15)
 
     assert stream_heads(root, "zone") == stream_heads(zone, "zone")
@@ -151,12 +151,12 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
     root.ctl("create policy global/base --version app=3.0")
     assert "zone-control and its downstream controllers: none known" in root.ctl("describe outage zone").out
     page = "/domains/zone/outages"
-    assert "Incomplete: the outage is ongoing" in text_of(console_page(fleet, page))
+    assert "Incomplete: the outage is ongoing" in visible_text(console_page(fleet, page))
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S + 10)
-    assert "odd traffic" in text_of(console_page(fleet, page)).partition("quarantine node edge-1")[2]
-    assert "no outage found for zone" in text_of(console_page(fleet, f"{page}?by=1"))
+    assert "odd traffic" in visible_text(console_page(fleet, page)).partition("quarantine node edge-1")[2]
+    assert "no outage found for zone" in visible_text(console_page(fleet, f"{page}?by=1"))
 
     for controller in (root, zone):
         report = controller.ctl("describe outage zone").out

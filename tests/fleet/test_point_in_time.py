@@ -11,7 +11,7 @@ import pytest
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 from tests.fleet.replication import create_nodes, create_policy, update_policy
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 
 
 def mark_time(fleet: Fleet) -> str:
@@ -75,4 +75,4 @@ def test_console_suggests_subdomains_when_a_historical_query_is_too_large(
         page = console_page(fleet, f"{path}?at={timestamp}").text
         assert "more than 20 nodes" in page
         assert '<a href="/domains/small?at=' in page
-    assert "0 nodes" in text_of(console_page(fleet, f"/domains/small?at={timestamp}"))
+    assert "0 nodes" in visible_text(console_page(fleet, f"/domains/small?at={timestamp}"))

@@ -9,7 +9,7 @@ import yaml
 
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
-from tests.fleet.node_config import config_file, config_of
+from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.runtime import Host, Output
 
 SOAK_TIME_S = 10
@@ -64,7 +64,7 @@ def repository(fleet: Fleet, nodes: list[Host]) -> Repository:
 
 
 def expiries(nodes: list[Host]) -> list[int]:
-    return [config_of(node)["expires"] for node in nodes]
+    return [delivered_config(node)["expires"] for node in nodes]
 
 
 def write_times(nodes: list[Host]) -> list[int]:
@@ -85,7 +85,7 @@ def test_a_late_node_and_the_export_have_the_rotated_password(
 
     nodes.append(fleet.add_node("late"))
     fleet.advance(seconds=5)
-    assert [config_of(node) for node in nodes] == [{"password": "fresh"}] * 3
+    assert [delivered_config(node) for node in nodes] == [{"password": "fresh"}] * 3
 
     repository.ctl("export", fleet.directory / "export")
     exported = yaml.safe_load((fleet.directory / "export/global/policies/sip.yaml").read_text())
@@ -119,13 +119,13 @@ def test_diff_plans_the_revert_of_a_manual_change(repository: Repository, nodes:
 def test_a_revert_removes_the_fields_that_the_commit_added(repository: Repository, nodes: list[Host]) -> None:
     repository.commit({"expires": 600, "debug": True}, enforced=True)
     repository.roll_out()
-    assert config_of(nodes[1])["debug"]
+    assert delivered_config(nodes[1])["debug"]
 
     repository.commit({"expires": 600})
     assert "spec.enforced: true → none" in repository.diff()
     repository.roll_out()
     assert "enforced" not in repository.ctl("get policy global/sip -o yaml").out
-    assert config_of(nodes[1]) == {"expires": 600}
+    assert delivered_config(nodes[1]) == {"expires": 600}
 
 
 def test_an_edit_during_a_rollout_starts_with_the_canary(

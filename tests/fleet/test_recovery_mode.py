@@ -19,7 +19,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import controller_pb2, secret_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import audit_entries, create_policy, policies
+from tests.fleet.replication import audit_entries, create_policy, policy_versions
 from tests.fleet.runtime import Host, Output
 
 REJECTED = ExitCode.CONFLICT
@@ -85,7 +85,7 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     stolen.start()
     create_policy(stolen, "stolen/planted")
     fleet.advance(seconds=5)
-    assert "planted" in policies(root, "stolen"), "the restored root has forgotten the lockout"
+    assert "planted" in policy_versions(root, "stolen"), "the restored root has forgotten the lockout"
     assert "RECOVERY_MODE" in set_password(root, "too early", code=REJECTED).err
     if not is_alone:
         honest.start()
@@ -397,7 +397,7 @@ def test_recovered_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> N
     root.restore(backup)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert "after-confirmation" in policies(root, "global")
+    assert "after-confirmation" in policy_versions(root, "global")
     assert is_recovering(root)
     root.confirm_membership()
     assert not is_recovering(root)

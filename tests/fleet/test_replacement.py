@@ -10,16 +10,23 @@ from souverix.node.main import main as souverix_node
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import destroy, parent_of, rebuild, replacement_token
-from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, only_peer, policies, stream_heads
+from tests.fleet.replication import (
+    assert_log_verifies,
+    audit_entries,
+    create_policy,
+    only_peer,
+    policy_versions,
+    stream_heads,
+)
 from tests.fleet.runtime import run_command
-from tests.process.secret_search import files_with
+from tests.process.secret_search import files_leaking
 
 
 def assert_in_sync(zone: Controller, *expected_policies: str) -> None:
     parent = parent_of(zone)
     heads = stream_heads(parent, zone.name, audit=False)
     for controller in (parent, zone):
-        assert policies(controller, zone.name).keys() == set(expected_policies)
+        assert policy_versions(controller, zone.name).keys() == set(expected_policies)
         assert stream_heads(controller, zone.name, audit=False) == heads
         assert not controller.attention("STREAM_QUARANTINED")
         assert_log_verifies(controller)
@@ -46,7 +53,7 @@ def test_a_rebuilt_zone_keeps_its_history_and_the_old_host_is_locked_out(fleet: 
     assert (entry.record.resource, entry.record.justification) == ("domains/zone", "flood")
     assert only_peer(old).state == controller_pb2.PEER_STATE_DISCONNECTED
     assert "withdrawn" in only_peer(old).last_error
-    assert not policies(old, "global")
+    assert not policy_versions(old, "global")
     assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=2).err
 
 
@@ -115,7 +122,7 @@ def test_a_zone_in_a_region_is_rebuilt_twice_after_rotations(fleet: Fleet) -> No
     create_policy(zone, "zone/third", durable_at="global")
 
     assert_in_sync(zone, "first", "second", "third")
-    assert policies(fleet.root, "zone") == policies(zone, "zone")
+    assert policy_versions(fleet.root, "zone") == policy_versions(zone, "zone")
 
 
 def test_stolen_zone_is_rebuilt_without_the_invalidated_writes(fleet: Fleet) -> None:
@@ -133,7 +140,7 @@ def test_stolen_zone_is_rebuilt_without_the_invalidated_writes(fleet: Fleet) -> 
     create_policy(zone, "zone/new", durable_at="global")
 
     for controller in (fleet.root, zone):
-        assert policies(controller, "zone").keys() == {"genuine", "new"}
+        assert policy_versions(controller, "zone").keys() == {"genuine", "new"}
 
 
 def test_a_rebuilt_region_keeps_its_zones(fleet: Fleet) -> None:
@@ -168,7 +175,7 @@ def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
     island.send_bundle(root)
 
     for controller in (root, island):
-        assert policies(controller, "island").keys() == {"before", "after"}
+        assert policy_versions(controller, "island").keys() == {"before", "after"}
         assert_log_verifies(controller)
 
 
@@ -189,7 +196,7 @@ def test_an_air_gapped_zone_is_rebuilt_from_a_rebuilt_region(fleet: Fleet) -> No
     region.send_bundle(island, "--full")
 
     fleet.advance(seconds=5)
-    assert policies(island, "island").keys() == {"before"}
+    assert policy_versions(island, "island").keys() == {"before"}
 
 
 def test_an_encrypted_token_survives_a_signing_key_change(fleet: Fleet) -> None:
@@ -213,9 +220,9 @@ def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) ->
 
     bundle = root.export_bundle(sibling)[0].parent
 
-    assert files_with(bundle, "join-tokens/")
+    assert files_leaking(bundle, "join-tokens/")
     for private in ("hidden-zone", "hidden-plan", "hidden-policy", "hidden-reason"):
-        assert not files_with(bundle, private)
+        assert not files_leaking(bundle, private)
     listed = root.ctl("get tokens").out
     for private in ("replacement controller hidden-zone", "hidden-reason", "hidden-plan"):
         assert private in listed

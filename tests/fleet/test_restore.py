@@ -19,7 +19,7 @@ from tests.fleet.replication import (
     count_incarnations,
     create_policy,
     open_conflicts,
-    policies,
+    policy_versions,
     restore_snapshot,
     stream_heads,
     take_snapshot,
@@ -52,7 +52,7 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
 
     fleet.partition(zone)
     restore_snapshot(restored, snapshot)
-    assert policies(restored, domain) == {"sip": "v1"}
+    assert policy_versions(restored, domain) == {"sip": "v1"}
     create_policy(restored, f"{domain}/new")
     update_policy(restored, f"{domain}/sip", "v3")
     fleet.heal(zone)
@@ -60,13 +60,13 @@ def test_writes_from_before_and_after_a_restore_are_merged(fleet: Fleet, domain:
 
     # One incarnation ends when the restore is detected, and another when the diverged history is abandoned.
     assert count_incarnations(restored) == 3
-    assert policies(restored, domain) == policies(peer, domain) == forgotten | {"sip": "v3", "new": "v1"}
+    assert policy_versions(restored, domain) == policy_versions(peer, domain) == forgotten | {"sip": "v3", "new": "v1"}
     [conflict] = open_conflicts(restored)
     assert {write.value["version"] for write in conflict.values} == {"v2", "v3"}
     assert audit_entries(restored, "log.rolled_back", domain)
     create_policy(restored, f"{domain}/later")
     fleet.advance(seconds=3)
-    assert "later" in policies(peer, domain)
+    assert "later" in policy_versions(peer, domain)
     assert_converged(restored, peer, domain)
 
 
@@ -85,11 +85,11 @@ def test_a_zone_with_an_empty_log_recovers_its_writes_and_command_results(fleet:
     fleet.advance(seconds=20)
 
     assert count_incarnations(zone) == 2
-    assert policies(zone, "zone") == {"sip": "v1"}
+    assert policy_versions(zone, "zone") == {"sip": "v1"}
     update_policy(zone, "zone/sip", "v2")
     undelivered = zone.ctl("command ping edge-1 --ttl 1s -o json").json["command"]
     fleet.advance(seconds=10)
-    assert policies(root, "zone") == {"sip": "v2"}
+    assert policy_versions(root, "zone") == {"sip": "v2"}
     assert_converged(root, zone, "zone")
     for controller in (root, zone):
         assert delivery(controller, command) == (command_pb2.DELIVERY_STATE_SUCCEEDED, "")
@@ -122,7 +122,7 @@ def test_a_restored_air_gapped_zone_recovers_through_bundles(fleet: Fleet) -> No
         source.send_bundle(target)
 
     for controller in (root, island):
-        assert policies(controller, "island") == {"old": "v1", "forgotten": "v1", "new": "v1"}
+        assert policy_versions(controller, "island") == {"old": "v1", "forgotten": "v1", "new": "v1"}
     assert_converged(root, island, "island")
 
 
@@ -150,7 +150,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
     zone.start()
 
     assert zone.settings_file.read_text() == settings
-    assert policies(zone, "zone").keys() >= backed_up
+    assert policy_versions(zone, "zone").keys() >= backed_up
     zone.ctl("get blob", blob.digest, "--out", tmp_path / "blob")
     assert sha256_digest((tmp_path / "blob").read_bytes()) == blob.digest
     status = zone.ctl("get payload", sha256_digest(payload.read_bytes()), "-o", "json").json["payload"]
@@ -161,7 +161,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
     fleet.advance(seconds=20)
     expected = {*written, "before-backup", "after-backup", "after-restore"}
     for controller in (root, zone):
-        assert policies(controller, "zone").keys() == expected
+        assert policy_versions(controller, "zone").keys() == expected
         controller.ctl("audit verify --all-lanes")
 
 

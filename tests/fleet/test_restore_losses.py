@@ -17,7 +17,7 @@ from controller.pki.signing_keys import SigningKeys
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 from tests.fleet.replication import create_policy, restore_snapshot, take_snapshot
 
 SBOM = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": []}
@@ -42,7 +42,7 @@ def restore(fleet: Fleet, controller: Controller, backup: Path) -> None:
     fleet.advance(seconds=15)
 
 
-def unaudited(at: Controller, *options: str, user: str = "") -> list[tuple[str, str]]:
+def list_unaudited_writes(at: Controller, *options: str, user: str = "") -> list[tuple[str, str]]:
     """Returns the domain and subject of each write in a gap, and checks that no tampering is reported."""
     result = at.ctl("audit verify -o json", *options, user=user, code=ExitCode.INCOMPLETE).json
     incomplete = [stream for stream in result["streams"] if "gap" in stream]
@@ -74,7 +74,7 @@ def test_writes_recovered_without_audit_entries_are_listed(fleet: Fleet, zone: C
     restore(fleet, root, backup)
     create_policy(root, "global/after")
 
-    assert unaudited(root) == [("global", "bindings/late")]
+    assert list_unaudited_writes(root) == [("global", "bindings/late")]
     assert previewed_losses(root, "AUDIT_ENTRIES") == ["domains/global"]
     root.ctl("audit verify --domain zone")
     zone.ctl("audit verify")
@@ -99,7 +99,7 @@ def test_reused_sequence_numbers_do_not_hide_an_audit_gap(fleet: Fleet, zone: Co
     fleet.heal(zone)
     fleet.advance(seconds=20)
 
-    assert unaudited(root) == [("global", "policies/forgotten")]
+    assert list_unaudited_writes(root) == [("global", "policies/forgotten")]
     assert previewed_losses(root, "AUDIT_ENTRIES") == ["domains/global"]
 
 
@@ -116,7 +116,7 @@ def test_root_reports_a_regional_audit_gap_only_to_authorized_users(fleet: Fleet
     fleet.heal(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert unaudited(fleet.root) == unaudited(region) == [("region", "policies/partitioned")]
+    assert list_unaudited_writes(fleet.root) == list_unaudited_writes(region) == [("region", "policies/partitioned")]
     assert "partitioned" not in fleet.root.ctl("audit verify", user=zone_operator).out
 
 
@@ -210,7 +210,7 @@ def test_backup_taken_before_the_first_secret_includes_the_domain_key(
     controller.ctl(f"create policy {domain}/db --secret app:password=- --yes", stdin="opensesame")
     restore(fleet, controller, backup)
 
-    assert config_of(fleet.add_node("edge-1", controller)) == {"password": "opensesame"}
+    assert delivered_config(fleet.add_node("edge-1", controller)) == {"password": "opensesame"}
 
 
 def lose_secret_keys(fleet: Fleet, zone: Controller) -> None:
@@ -264,4 +264,4 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(fleet: Fleet
     zone.ctl(item.next_step.removeprefix("souverixctl ").replace("FIELD", "app:password"), stdin="new")
     fleet.advance(seconds=35)
     assert not zone.attention("SECRET_KEY_LOST")
-    assert config_of(fleet.add_node("edge-1", zone)) == {"token": "inherited", "password": "new"}
+    assert delivered_config(fleet.add_node("edge-1", zone)) == {"token": "inherited", "password": "new"}

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
-from tests.process.secret_search import files_with
+from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policy_versions
+from tests.process.secret_search import files_leaking
 
 REASON = "taken-from-the-mast"
 
@@ -27,7 +27,7 @@ def reconnect(fleet: Fleet, controller: Controller) -> None:
 def is_syncing(fleet: Fleet, parent: Controller, child: Controller) -> bool:
     """Returns whether a new write of the child takes effect at the parent."""
     before = len(audit_entries(parent, "CreatePolicy", child.name))
-    create_policy(child, f"{child.name}/p{len(policies(child, child.name))}")
+    create_policy(child, f"{child.name}/p{len(policy_versions(child, child.name))}")
     fleet.advance(seconds=JOIN_TIME_S)
     return len(audit_entries(parent, "CreatePolicy", child.name)) > before
 
@@ -55,9 +55,9 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
     stolen.start()
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert files_with(honest_node.directory, "second-marker")
-    assert files_with(stolen_node.directory, "first-marker")
-    assert not files_with(stolen_node.directory, "second-marker")
+    assert files_leaking(honest_node.directory, "second-marker")
+    assert files_leaking(stolen_node.directory, "first-marker")
+    assert not files_leaking(stolen_node.directory, "second-marker")
     assert stolen.attention("DOMAIN_RETIRED")
     assert len(audit_entries(root, "membership.reinstated")) == 1
 
@@ -146,11 +146,11 @@ def test_recovered_controller_revocation_invalidates_the_attackers_writes(fleet:
     root.restore(backup)
     create_policy(stolen, "stolen/backdoor")
     reconnect(fleet, stolen)
-    assert "backdoor" in policies(root, "stolen")
+    assert "backdoor" in policy_versions(root, "stolen")
 
     reconnect(fleet, honest)
 
-    assert policies(root, "stolen").keys() == {"legitimate"}
+    assert policy_versions(root, "stolen").keys() == {"legitimate"}
 
 
 def test_certificate_revocations_are_recovered_after_a_key_change_and_a_second_restore(fleet: Fleet) -> None:
@@ -203,7 +203,7 @@ def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> N
     retire(fleet, root, zone)
 
     bundle = root.export_bundle(sibling)[0].parent
-    assert files_with(bundle, "membership-copies/")
+    assert files_leaking(bundle, "membership-copies/")
     for private in ("hidden-zone", "hidden-user", REASON):
-        assert files_with(root.data_dir, private)
-        assert not files_with(bundle, private)
+        assert files_leaking(root.data_dir, private)
+        assert not files_leaking(bundle, private)

@@ -11,7 +11,7 @@ from tests.fleet.fleet import ADMIN, JOIN_TIME_S, RECONNECT_TIME_S, Controller, 
 from tests.fleet.replication import (
     assert_log_verifies,
     create_policy,
-    policies,
+    policy_versions,
     restore_snapshot,
     stream_heads,
     take_snapshot,
@@ -56,7 +56,7 @@ def assert_converged(parent: Controller, peers: list[Controller], *expected: str
     heads = stream_heads(parent, parent.name, audit=False)
     for each in (parent, *peers):
         each.admin = ADMIN  # The administrator of an air-gapped zone may not read its parent.
-        assert policies(each, parent.name).keys() == set(expected)
+        assert policy_versions(each, parent.name).keys() == set(expected)
         assert stream_heads(each, parent.name, audit=False) == heads
         assert_log_verifies(each)
 
@@ -80,7 +80,7 @@ def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_key_changes(fl
     for zone in zones:
         zone.start()
         fleet.advance(seconds=JOIN_TIME_S)
-        assert "new" in policies(zone, parent.name)
+        assert "new" in policy_versions(zone, parent.name)
     parent.confirm_membership()
     parent.change_key()
     create_policy(parent, f"{parent.name}/last")
@@ -124,7 +124,7 @@ def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(fle
         zone.start()
         fleet.advance(seconds=JOIN_TIME_S)
     assert ADVICE in root.log
-    assert "old-key" not in policies(informed, "global")
+    assert "old-key" not in policy_versions(informed, "global")
 
     root.restore(late)
     create_policy(root, "global/new")

@@ -7,7 +7,7 @@ import pytest
 from federation.events.aspects import NODE_SPEC
 from souverix.v1 import domain_pb2, node_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_file, config_of
+from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.replication import open_conflicts, restore_snapshot, take_snapshot
 from tests.fleet.runtime import Host
 from tests.fleet.theft import commit
@@ -26,7 +26,7 @@ def zone(fleet: Fleet) -> Controller:
 
 
 def ports(nodes: list[Host]) -> list[int]:
-    return sorted(config_of(node)["port"] for node in nodes)
+    return sorted(delivered_config(node)["port"] for node in nodes)
 
 
 def install(fleet: Fleet, zone: Controller, policy: str = "global/sip") -> list[Host]:
@@ -50,7 +50,7 @@ def assert_completes(fleet: Fleet, nodes: list[Host], policy: str = "global/sip"
 
 def first_write_ns(nodes: list[Host]) -> int:
     """Returns when the canary's configuration was last written."""
-    return min(config_file(n).stat().st_mtime_ns for n in nodes if config_of(n)["port"] == 2)
+    return min(config_file(n).stat().st_mtime_ns for n in nodes if delivered_config(n)["port"] == 2)
 
 
 def test_a_new_approval_requirement_applies_only_to_later_edits(fleet: Fleet, zone: Controller) -> None:
@@ -167,8 +167,8 @@ def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(fleet: Fl
     root.ctl("set desired-state n1 --config app:port=1")
     late = fleet.add_node("late", fleet.add_controller("new-zone"))
     fleet.advance(seconds=5)
-    assert config_of(canary) == {"password": "pinned", "port": 1}
-    assert config_of(late) == {"password": "stable"}
+    assert delivered_config(canary) == {"password": "pinned", "port": 1}
+    assert delivered_config(late) == {"password": "stable"}
 
 
 @pytest.mark.parametrize("resolution", ["--keep-both", "--winner global-control"])

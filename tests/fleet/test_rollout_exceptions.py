@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 from tests.fleet.sites import Sites, format_window
 
 FREEZE = "--freeze '2020-01-01/2099-01-01 audit'"
@@ -19,7 +19,7 @@ def test_an_exception_covers_every_edit_until_it_ends(fleet: Fleet, strategy: st
     def edit(port: int) -> int:
         ctl(f"set policy global/sip --config app:port={port} --yes")
         fleet.advance(seconds=20)
-        return int(config_of(node)["port"])
+        return int(delivered_config(node)["port"])
 
     ctl(f"create policy global/sip --config app:port=1 {strategy} --yes")
     fleet.advance(seconds=20)
@@ -28,7 +28,7 @@ def test_an_exception_covers_every_edit_until_it_ends(fleet: Fleet, strategy: st
 
     ctl("rollout override global/sip --ttl 2m --reason 'ticket 4711'")
     fleet.advance(seconds=20)
-    assert config_of(node)["port"] == 2
+    assert delivered_config(node)["port"] == 2
     assert edit(3) == 3
     assert "ticket 4711" in ctl("rollout status global/sip", code=None).err
 
@@ -68,15 +68,15 @@ def test_a_disconnected_site_grants_an_exception_for_an_inherited_policy(fleet: 
     fleet.advance(seconds=20)
     fleet.partition(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert [config_of(node)["port"] for node in nodes] == [1, 1]
+    assert [delivered_config(node)["port"] for node in nodes] == [1, 1]
 
     zone.ctl("rollout override global/sip --in zone --reason 'dropped calls'")
     fleet.advance(seconds=20)
-    assert [config_of(node)["port"] for node in nodes] == [2, 1]
+    assert [delivered_config(node)["port"] for node in nodes] == [2, 1]
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert [config_of(node)["port"] for node in nodes] == [2, 1]
+    assert [delivered_config(node)["port"] for node in nodes] == [2, 1]
     assert "dropped calls" in root.ctl("rollout status global/sip", code=None).err
 
 

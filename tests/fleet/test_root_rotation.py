@@ -15,7 +15,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import sign_succession
 from souverix.trust.keys import read_signing_key
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
-from tests.fleet.replication import create_policy, policies
+from tests.fleet.replication import create_policy, policy_versions
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 
@@ -61,7 +61,7 @@ def test_controllers_learn_the_new_root_and_new_zones_join_with_it(fleet: Fleet)
         assert configured_and_current_root(controller) == (new, new)
     create_policy(root, "global/after")
     fleet.advance(seconds=10)
-    assert policies(region, "global") == {"after": "v1"}
+    assert policy_versions(region, "global") == {"after": "v1"}
 
     zone = fleet.add_controller("zone", region)
     assert configured_and_current_root(zone) == (new, new)

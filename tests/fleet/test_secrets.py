@@ -10,11 +10,11 @@ import pytest
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import audit_pb2, conflict_pb2, drift_pb2, enrollment_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.node_config import config_file, config_of
+from tests.fleet.node_config import config_file, delivered_config
 from tests.fleet.runtime import Host
 from tests.fleet.snapshots import read_snapshot
-from tests.process.secret_search import files_with, shows
-from tests.support.builders.components import app_of, app_state
+from tests.process.secret_search import files_leaking, leaks
+from tests.support.builders.components import app_state, declared_app
 from tools.lab.stubs import Stub
 
 TOKEN, PASSWORD, REPLACEMENT = ("one for all of them", "correct horse battery", "staple it to the wall")
@@ -60,9 +60,9 @@ def apply_policies(fleet: Fleet) -> None:
 
 def assert_only_on(fleet: Fleet, secret: str, *nodes: Host) -> None:
     """Asserts that no file or log of the whole fleet reveals a secret, except for the configuration of `nodes`."""
-    found = {fleet.directory / file for file in files_with(fleet.directory, secret)}
+    found = {fleet.directory / file for file in files_leaking(fleet.directory, secret)}
     assert found == set(map(config_file, nodes))
-    assert not any(shows(host.log.encode(), secret) for host in fleet.hosts)
+    assert not any(leaks(host.log.encode(), secret) for host in fleet.hosts)
 
 
 def export_everything(fleet: Fleet) -> None:
@@ -75,7 +75,7 @@ def export_everything(fleet: Fleet) -> None:
     for verb in ("describe node", "get node", "get drift", "get history"):
         (out / verb).write_text(root.ctl(f"{verb} edge-1 -o json").out)
     (out / "get audit").write_text(root.ctl("get audit -o json").out)
-    assert files_with(out / "bundle", PUBLIC)
+    assert files_leaking(out / "bundle", PUBLIC)
 
 
 def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Controller) -> None:
@@ -88,33 +88,33 @@ def test_a_node_secret_is_readable_only_on_that_node(fleet: Fleet, zone: Control
         )
         assert "/node/edge-1" in declared.err
         fleet.advance(seconds=5)
-        assert config_of(node)["db"]["password"] == secret
+        assert delivered_config(node)["db"]["password"] == secret
         twin = root.node("edge-1")
         assert app_state(twin.actual_state).config_hash == compute_configuration_hash(
-            app_of(twin.desired_state).configuration
+            declared_app(twin.desired_state).configuration
         )
         assert twin.drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
     export_everything(fleet)
     assert_only_on(fleet, REPLACEMENT, node)
     assert_only_on(fleet, PASSWORD)
-    assert all(files_with(controller.data_dir, PUBLIC) for controller in (root, zone))
+    assert all(files_leaking(controller.data_dir, PUBLIC) for controller in (root, zone))
 
 
 def test_a_domain_secret_is_declared_rolled_out_and_rolled_back(fleet: Fleet, zone: Controller) -> None:
     root, node = fleet.root, fleet.add_node("edge-1", zone)
     apply_policies(fleet)
-    assert config_of(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
+    assert delivered_config(node) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
     assert root.node("edge-1").drift.state == drift_pb2.DRIFT_STATE_IN_SPEC
 
     root.ctl("set policy zone/own --secret app:password=- --soak-time 1s", stdin=REPLACEMENT)
     fleet.advance(seconds=10)
-    assert config_of(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
+    assert delivered_config(node) == {"token": TOKEN, "password": REPLACEMENT, "note": PUBLIC}
     assert "COMPLETED" in root.ctl("get rollout zone/own").out
 
     root.ctl("rollout undo zone/own --yes")
     fleet.advance(seconds=10)
-    assert config_of(node)["password"] == PASSWORD
+    assert delivered_config(node)["password"] == PASSWORD
 
     export_everything(fleet)
     assert_only_on(fleet, TOKEN, node)
@@ -140,13 +140,13 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     carry(island, root)
     assert root.ctl("get audit -o json").out.count('"action": "secret_key.wrapped"') == 2
     carry(root, island)
-    assert config_of(node) == {"token": TOKEN}
+    assert delivered_config(node) == {"token": TOKEN}
 
     stolen = root.ctl("get policy zone/own -o json").json["policy"]["spec"]["components"]["app"]["configuration"]
     island.ctl("create policy island/copy --config", f"app:password={stolen['password']}")
     fleet.advance(seconds=5)
     assert "is encrypted for domain zone" in island.ctl(events).out
-    assert config_of(node) == {"token": TOKEN}
+    assert delivered_config(node) == {"token": TOKEN}
     assert_only_on(fleet, TOKEN, node)
     assert_only_on(fleet, PASSWORD)
 
@@ -169,7 +169,7 @@ def test_retiring_a_zone_flags_the_secrets_that_it_could_read(fleet: Fleet, zone
     root.ctl("set policy global/base --secret app:token=- --yes", stdin=REPLACEMENT)
     assert exposed() == []
     fleet.advance(seconds=5)
-    assert config_of(node)["token"] == REPLACEMENT
+    assert delivered_config(node)["token"] == REPLACEMENT
 
 
 def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: Controller) -> None:
@@ -190,8 +190,8 @@ def test_a_restored_zone_serves_new_nodes_and_new_node_keys(fleet: Fleet, zone: 
     zone.ctl("set desired-state edge-1 --config app:key=new")
     fleet.advance(seconds=5)
 
-    assert config_of(late) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
-    assert config_of(node) == config_of(late) | {"key": "new"}
+    assert delivered_config(late) == {"token": TOKEN, "password": PASSWORD, "note": PUBLIC}
+    assert delivered_config(node) == delivered_config(late) | {"key": "new"}
     for secret in (TOKEN, PASSWORD):
         assert_only_on(fleet, secret, node, relay, late)
 

@@ -14,8 +14,8 @@ from tests.fleet.replication import (
     audit_entries,
     continuous_writes,
     create_policy,
-    incarnation,
-    policies,
+    get_incarnation,
+    policy_versions,
     update_policy,
 )
 
@@ -29,11 +29,11 @@ def test_key_change_under_load_neither_rejects_nor_loses_writes(fleet: Fleet) ->
             create_policy(zone, f"zone/key-{number}", durable_at="global")
     fleet.advance(seconds=3)
 
-    assert policies(root, "zone") == written | {"key-2": "v1", "key-3": "v1", "key-4": "v1"}
+    assert policy_versions(root, "zone") == written | {"key-2": "v1", "key-3": "v1", "key-4": "v1"}
     streams = root.api.ListStreams(controller_pb2.ListStreamsRequest(domain="zone")).streams
     assert all(stream.received == stream.applied for stream in streams)
     assert len(audit_entries(zone, "key.retired")) == 3
-    assert incarnation(zone) == "1"
+    assert get_incarnation(zone) == "1"
 
 
 def test_a_zone_administrator_cannot_grant_the_zones_key(fleet: Fleet) -> None:
@@ -62,7 +62,7 @@ def test_a_zone_loses_no_write_when_a_backup_from_before_the_change_is_restored(
     fleet.heal(zone)
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
     if not has_next_key:
-        assert "restored" not in policies(root, "zone")
+        assert "restored" not in policy_versions(root, "zone")
         [item] = zone.attention("SIGNING_KEY_INACTIVE")
         assert "change-key" in item.cause
         zone.change_key()
@@ -70,7 +70,7 @@ def test_a_zone_loses_no_write_when_a_backup_from_before_the_change_is_restored(
 
     create_policy(zone, "zone/last", durable_at="global")
     for controller in (root, zone):
-        assert policies(controller, "zone").keys() == {"old-key", "new-key", "restored", "last"}
+        assert policy_versions(controller, "zone").keys() == {"old-key", "new-key", "restored", "last"}
     assert not root.attention("STREAM_QUARANTINED")
 
 
@@ -82,7 +82,7 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     fleet.advance(seconds=1)
     update_policy(zone, "zone/sip", "forged")
     fleet.advance(seconds=3)
-    assert policies(root, "zone") == {"sip": "forged"}
+    assert policy_versions(root, "zone") == {"sip": "forged"}
 
     revocation = signing_key_pb2.RevokeControllerRequest(
         controller=zone.id, reason="compromised", void_since=compromised_at
@@ -90,7 +90,7 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     assert root.api.RevokeController(revocation).voided_event_count > 0
     update_policy(zone, "zone/sip", "too-late")
     fleet.advance(seconds=20)
-    assert policies(root, "zone") == {"sip": "honest"}
+    assert policy_versions(root, "zone") == {"sip": "honest"}
     batches = root.api.ListUnappliedBatches(controller_pb2.ListUnappliedBatchesRequest(domain="zone")).batches
     void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
     assert {batch.reason for batch in void} == {"STREAM_SEALED"}
@@ -98,9 +98,9 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     rebuild(fleet, zone)
     update_policy(zone, "zone/sip", "recovered")
     fleet.advance(seconds=3)
-    assert policies(root, "zone") == {"sip": "recovered"}
-    assert incarnation(zone) > "1"
-    assert is_valid_generation(incarnation(zone))
+    assert policy_versions(root, "zone") == {"sip": "recovered"}
+    assert get_incarnation(zone) > "1"
+    assert is_valid_generation(get_incarnation(zone))
     assert audit_entries(root, "RevokeController")
     assert audit_entries(root, "controller.replaced")
 
@@ -120,4 +120,4 @@ def test_a_zone_returns_the_grant_that_its_region_and_the_root_have_lost(fleet: 
     fleet.advance(seconds=4 * RECONNECT_TIME_S)
 
     for controller in (root, region, zone):
-        assert policies(controller, "region").keys() == {"lost"}
+        assert policy_versions(controller, "region").keys() == {"lost"}

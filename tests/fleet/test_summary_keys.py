@@ -8,7 +8,13 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from souverix.v1 import artifact_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
-from tests.unit.controller.features.supply.signers import DIGEST, enveloped, provenance, spec, trusted
+from tests.unit.controller.features.supply.signers import (
+    DIGEST,
+    image_spec,
+    signed_envelope,
+    slsa_provenance,
+    trusted_signer,
+)
 from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED
 
 
@@ -27,9 +33,9 @@ def summaries(fleet: Fleet, region: Controller, zone: Controller) -> dict[str, a
     """Two summaries of the region: from before and after a key change. The zone has already accepted the first."""
     builder = CryptoSigner.generate_ed25519()
     policy = artifact_pb2.SupplyPolicy(name="domains/region/supply-policy")
-    policy.spec.signers.append(trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    policy.spec.signers.append(trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     region.api.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
-    evidence = enveloped(builder, provenance(DIGEST))
+    evidence = signed_envelope(builder, slsa_provenance(DIGEST))
     old = artifact_pb2.SignedEnvelope(document=verify(region, "a", evidence).summary)
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert verify(zone, "earlier", old).state == VERIFIED
@@ -42,7 +48,7 @@ def summaries(fleet: Fleet, region: Controller, zone: Controller) -> dict[str, a
 
 def verify(controller: Controller, name: str, evidence: artifact_pb2.SignedEnvelope) -> artifact_pb2.ArtifactVerdict:
     """Creates an artifact in the controller's domain, and returns its verdict."""
-    request = artifact_pb2.CreateArtifactRequest(domain=controller.name, artifact_id=name, spec=spec(evidence))
+    request = artifact_pb2.CreateArtifactRequest(domain=controller.name, artifact_id=name, spec=image_spec(evidence))
     artifact: artifact_pb2.Artifact = controller.api.CreateArtifact(request).artifact
     return artifact.verdict
 

@@ -10,7 +10,7 @@ from souverix.v1 import controller_pb2
 from souverix.v1.connectivity_pb2 import SyncBacklog
 from souverix.v1.controller_pb2 import PEER_STATE_DISCONNECTED, PEER_STATE_LIVE, PEER_STATE_SCHEDULED
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.replication import backlog, create_policy, only_peer, policies
+from tests.fleet.replication import count_unacknowledged, create_policy, only_peer, policy_versions
 
 
 def add_zone(fleet: Fleet, *sync_options: str) -> Controller:
@@ -35,10 +35,10 @@ def test_periodic_sessions_sync_both_directions_and_close(fleet: Fleet) -> None:
         create_policy(zone, f"zone/{name}")
         create_policy(root, f"global/{name}")
         fleet.advance(seconds=30)
-        assert name not in policies(root, "zone") | policies(zone, "global")
+        assert name not in policy_versions(root, "zone") | policy_versions(zone, "global")
         fleet.advance(seconds=30)
-        assert name in policies(root, "zone")
-        assert name in policies(zone, "global")
+        assert name in policy_versions(root, "zone")
+        assert name in policy_versions(zone, "global")
         for peer in (only_peer(root), only_peer(zone)):
             assert peer.state == PEER_STATE_SCHEDULED
             assert peer.HasField("next_sync_time")
@@ -52,14 +52,14 @@ def test_a_periodic_zone_reports_its_backlog_and_syncs_on_request(fleet: Fleet) 
     create_policy(zone, "zone/sip")
     fleet.advance(seconds=10)
     assert only_peer(zone).lag.backlog.policy_updates > 0
-    assert policies(fleet.root, "zone") == {}
+    assert policy_versions(fleet.root, "zone") == {}
 
     assert list(sync_now(zone))[-1].in_sync
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
     fleet.advance(seconds=5)
     assert only_peer(zone).state == PEER_STATE_SCHEDULED
     assert only_peer(zone).lag.backlog.policy_updates == 0
-    assert backlog(zone) == 1  # The record of this sync.
+    assert count_unacknowledged(zone) == 1  # The record of this sync.
 
 
 def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> None:
@@ -69,14 +69,14 @@ def test_an_opportunistic_zone_syncs_whenever_it_has_a_link(fleet: Fleet) -> Non
     create_policy(zone, "zone/offline")
     fleet.advance(seconds=5)
     assert only_peer(zone).HasField("next_attempt_time")
-    assert policies(fleet.root, "zone") == {}
+    assert policy_versions(fleet.root, "zone") == {}
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert policies(fleet.root, "zone") == {"offline": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"offline": "v1"}
     create_policy(fleet.root, "global/later")
     fleet.advance(seconds=3)
-    assert policies(zone, "global") == {"later": "v1"}
+    assert policy_versions(zone, "global") == {"later": "v1"}
     assert only_peer(zone).state == PEER_STATE_LIVE
 
 
@@ -85,14 +85,14 @@ def test_a_manual_zone_syncs_only_on_request(fleet: Fleet) -> None:
     create_policy(zone, "zone/sip")
     fleet.clock.block(seconds=3600)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert policies(fleet.root, "zone") == {}
+    assert policy_versions(fleet.root, "zone") == {}
 
     first, *_, last = sync_now(zone)
     assert first.parent.lag.backlog.policy_updates > 0
     # At most the record of this sync remains.
     assert last.parent.lag.backlog in (SyncBacklog(), SyncBacklog(messages=1))
     assert last.in_sync
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
     fleet.advance(seconds=5)
     assert only_peer(zone).state == PEER_STATE_DISCONNECTED
 
@@ -108,7 +108,7 @@ def test_a_requested_sync_retries_until_its_timeout(fleet: Fleet) -> None:
     assert not next(progress).in_sync
     fleet.heal(zone)
     assert list(progress)[-1].in_sync
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
 
 
 def test_a_continuous_zone_reconnects_with_exponential_backoff(fleet: Fleet) -> None:
@@ -125,7 +125,7 @@ def test_a_continuous_zone_reconnects_with_exponential_backoff(fleet: Fleet) -> 
     fleet.root.start()
     create_policy(zone, "zone/sip")
     fleet.advance(seconds=RECONNECT_TIME_S)
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
 
 
 def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Fleet) -> None:
@@ -133,7 +133,7 @@ def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Flee
 
     create_policy(zone, "zone/sip", durable_at="global")
 
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    assert policy_versions(fleet.root, "zone") == {"sip": "v1"}
     assert only_peer(zone).address == fleet.root.address
 
 

@@ -25,8 +25,8 @@ from souverix.internal.v1.facts_pb2 import Placement
 from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
-from tests.fleet.replication import assert_log_verifies, create_policy, policies
+from tests.fleet.node_config import delivered_config
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions
 
 #: Time after which a waiting stream has an attention item.
 REPORT_TIME_S = 660
@@ -207,12 +207,12 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
         theft.commit(fleet, zone, lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""))
     root.ctl("set policy global/app --config app:port=2 --yes")
     fleet.advance(seconds=20)
-    assert config_of(node) == {"port": 1}
+    assert delivered_config(node) == {"port": 1}
 
     if case != "moved first":
         theft.rebuild(fleet, region)
         fleet.advance(seconds=RECONNECT_TIME_S)
-        assert config_of(node) == {"port": 2}
+        assert delivered_config(node) == {"port": 2}
     if case.startswith("moved"):
         sibling = fleet.add_controller("sibling")
         root.ctl("set placement edge --domain sibling")
@@ -246,12 +246,12 @@ def test_a_full_stream_does_not_hold_back_other_streams(
         zone.ctl(f"set desired-state edge --config app:{name}=1")
         sync()
         assert name in root.ctl("get node edge -o json").out
-    assert not policies(root, "zone")
+    assert not policy_versions(root, "zone")
 
     discard_batch(root)
     sync()
 
-    assert sorted(policies(root, "zone")) == ["first", "second"]
+    assert sorted(policy_versions(root, "zone")) == ["first", "second"]
 
 
 def test_a_zone_cannot_use_up_the_generations_of_its_replacement(fleet: Fleet) -> None:
@@ -266,7 +266,7 @@ def test_a_zone_cannot_use_up_the_generations_of_its_replacement(fleet: Fleet) -
     theft.rebuild(fleet, zone)
 
     create_policy(zone, "zone/rebuilt", durable_at="global")
-    assert sorted(policies(root, "zone")) == ["rebuilt"]
+    assert sorted(policy_versions(root, "zone")) == ["rebuilt"]
 
 
 def test_a_region_cannot_alter_the_roots_artifact(fleet: Fleet) -> None:

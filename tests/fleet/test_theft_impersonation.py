@@ -28,7 +28,7 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.keys import new_tls_key
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
+from tests.fleet.node_config import delivered_config
 from tests.fleet.runtime import Host, run_command
 
 REPLACED = "replaced by a newer generation"
@@ -85,7 +85,7 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
 
     fleet.root.ctl("set policy zone/app --config app:host=new --yes")
     fleet.advance(seconds=180)
-    assert config_of(node) == {"host": "new"}, node.log
+    assert delivered_config(node) == {"host": "new"}, node.log
 
     with pytest.raises(CertificateRejected, match=REPLACED):  # As if a relay had answered a renewal.
         AgentCertificate(files, EventLog("edge")).replace(from_stolen_ca)
@@ -94,7 +94,7 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
     node.start()
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert REPLACED in node.log
-    assert config_of(node) == {"host": "new"}
+    assert delivered_config(node) == {"host": "new"}
 
 
 def test_the_zones_of_a_replaced_region_stay_reachable(fleet: Fleet) -> None:

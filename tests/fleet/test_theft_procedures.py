@@ -14,15 +14,15 @@ from souverix.console.pages.attention import next_step_link
 from tests.fleet import theft
 from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
-from tests.fleet.replication import assert_log_verifies, create_policy, policies
-from tests.support.processes.operator_shell import commands_on
+from tests.fleet.node_config import delivered_config
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions
+from tests.support.processes.operator_shell import read_shell_blocks
 
 
 def follow_guide(fleet: Fleet, section: str, since: str, stolen: Controller, *sites: Controller) -> str:
     """Runs a section's commands with this fleet's hosts and time of theft. Returns their standard output."""
     contexts, output = {each.name: each for each in (stolen, *sites)}, ""
-    script = "".join(commands_on(section)).replace("\\\n", "")
+    script = "".join(read_shell_blocks(section)).replace("\\\n", "")
     script = script.replace("/etc/souverix/global.toml", str(fleet.root.settings_file))
     # What the deployment guide leaves in the working directory.
     (fleet.directory / f"{stolen.name}.token").touch()
@@ -81,7 +81,7 @@ def test_stolen_zone(fleet: Fleet) -> None:
     with theft.intercept(online, thief):
         thief.ctl("set policy zone-1/app --config app:owner=thief --yes")
         fleet.advance(seconds=20)
-        assert config_of(online) == {"owner": "thief"}
+        assert delivered_config(online) == {"owner": "thief"}
 
         follow_guide(fleet, "security/certificates.md#recover-from-a-stolen-zone", since, zone)
 
@@ -90,9 +90,9 @@ def test_stolen_zone(fleet: Fleet) -> None:
     create_policy(thief, "zone-1/late")
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
-    assert config_of(online) == config_of(offline) == {"owner": "operator", "host": "new"}
-    assert policies(root, "zone-1").keys() == {"app"}
-    assert not policies(thief, "global")
+    assert delivered_config(online) == delivered_config(offline) == {"owner": "operator", "host": "new"}
+    assert policy_versions(root, "zone-1").keys() == {"app"}
+    assert not policy_versions(thief, "global")
     assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(root, code=2).err
     assert "JOIN_TOKEN_REVOKED" in fleet.ctl("--context", "eve", "auth", "join", token, code=None).err
     assert "compromised CA" in zone.ctl("get nodes", user=thief.admin, code=None).err
@@ -184,11 +184,11 @@ def test_stolen_region(fleet: Fleet) -> None:
     create_policy(zone, "zone/after", durable_at="global")
 
     assert "door" in output
-    assert config_of(offline)["host"] == "new"
+    assert delivered_config(offline)["host"] == "new"
     assert list_ca_keys(fleet, "global", "zone", "site-1") == ca_keys
     assert not theft.replica_of(impostor).state.authority.records
-    assert not policies(thief, "global")
-    assert policies(root, "site-1").keys() == {"genuine"}
+    assert not policy_versions(thief, "global")
+    assert policy_versions(root, "site-1").keys() == {"genuine"}
     assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=2).err
     for controller in (zone, site):
         assert not list(theft.replica_of(controller).state.iter_subjects("region-1", "policies"))
@@ -230,15 +230,15 @@ def test_stolen_root(fleet: Fleet) -> None:
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
     root.send_bundle(site)
 
-    assert [config_of(node)["host"] for node in offline_nodes] == ["new", "new"]
+    assert [delivered_config(node)["host"] for node in offline_nodes] == ["new", "new"]
     assert list_ca_keys(fleet, "zone", "site-1") == ca_keys
-    assert [*policies(root, "zone"), *policies(root, "site-1")] == ["after", "genuine"]
+    assert [*policy_versions(root, "zone"), *policy_versions(root, "site-1")] == ["after", "genuine"]
     assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=2).err
     for controller in (zone, site, root):
         subjects = theft.replica_of(controller).state.iter_subjects("global", "policies")
         assert sorted(subjects) == ["policies/db", "policies/new"]
     assert_log_verifies(root)
-    assert not policies(thief, "zone")
+    assert not policy_versions(thief, "zone")
     for controller in (zone, site, root):
         assert "compromised CA" in controller.ctl("get nodes", user=thief.admin, code=None).err
     assert "door" in output

@@ -9,8 +9,8 @@ from federation.events.aspects import DESIRED_STATE
 from souverix.v1 import node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
-from tests.fleet.node_config import config_of
-from tests.fleet.replication import create_policy, only_peer, policies
+from tests.fleet.node_config import delivered_config
+from tests.fleet.replication import create_policy, only_peer, policy_versions
 
 REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
 
@@ -32,7 +32,7 @@ def test_a_revoked_zone_exchanges_nothing_even_if_its_ca_record_returns(fleet: F
     create_policy(root, "global/confidential")
     fleet.advance(seconds=15)
 
-    assert not policies(zone, "global")
+    assert not policy_versions(zone, "global")
     assert "was revoked" in only_peer(zone).last_error
     assert "BUNDLE_KEY_REVOKED" in zone.send_bundle(root, code=2).err
     assert "was revoked" in root.ctl("bundle export --to zone --out", fleet.directory / "out", code=None).err
@@ -59,7 +59,7 @@ def test_a_former_controller_cannot_configure_a_siblings_node(fleet: Fleet, zone
 
     theft.commit(fleet, zone, lambda p: p.write("zone", "nodes/moved", DESIRED_STATE, body, principal="user:bob"))
 
-    assert config_of(node) == {"owner": "operator"}
+    assert delivered_config(node) == {"owner": "operator"}
     [item] = root.attention("NODE_WRITES_NOT_MOVED")
     assert "desired_state by user:bob" in item.cause
     root.ctl(item.next_step.removeprefix("souverixctl "))

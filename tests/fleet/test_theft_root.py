@@ -27,7 +27,7 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.keys import new_tls_key
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, ROOT, TRUST_DOMAIN, Controller, Fleet
-from tests.fleet.replication import assert_log_verifies, create_policy, policies
+from tests.fleet.replication import assert_log_verifies, create_policy, policy_versions
 from tests.fleet.runtime import Output
 
 
@@ -53,7 +53,7 @@ def test_key_of_a_replaced_root_signs_nothing_new(fleet: Fleet) -> None:
 
     assert "revoked" in zone.ctl("bundle import", *bundle, code=None).err
     for controller in (root, zone):
-        assert list(policies(controller, ROOT)) == ["by-the-operator"]
+        assert list(policy_versions(controller, ROOT)) == ["by-the-operator"]
         assert_log_verifies(controller)
 
 
@@ -157,7 +157,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
     root.confirm_membership()
     create_policy(zone, "zone/after", durable_at=ROOT)
 
-    assert sorted(policies(root, "zone")) == ["after", "before"]
+    assert sorted(policy_versions(root, "zone")) == ["after", "before"]
     assert files.read().roots == roots
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
     assert "LIVE" in zone.ctl("get nodes").out
@@ -180,7 +180,7 @@ def test_second_replacement_from_the_same_backup_renews_all_keys(fleet: Fleet) -
     fleet.advance(seconds=5)
 
     assert "BUNDLE_KEY_UNKNOWN" in zone.ctl("bundle import", *bundle, code=None).err
-    assert sorted(policies(zone, ROOT)) == ["new", "old"]
+    assert sorted(policy_versions(zone, ROOT)) == ["new", "old"]
     old, new = (theft.read_ciphertext(root, f"global/{name}") for name in ("old", "new"))
     assert [theft.decrypt(at, old) for at in (root, zone, thief)] == ["old-password"] * 3
     assert [theft.decrypt(at, new) for at in (root, zone, thief)] == ["new-password", "new-password", None]
@@ -222,7 +222,7 @@ def test_next_leader_completes_the_replacement_of_lost_keys(fleet: Fleet) -> Non
     backup_without_keys = root.back_up()
     create_policy(root, "global/lost")
     fleet.advance(seconds=10)
-    assert policies(zone, ROOT)
+    assert policy_versions(zone, ROOT)
     offsets: set[int] = set()
 
     def fail_each_step_once(proposal: Proposal, genesis: Genesis) -> None:
@@ -236,7 +236,7 @@ def test_next_leader_completes_the_replacement_of_lost_keys(fleet: Fleet) -> Non
 
     create_policy(zone, "zone/after", durable_at=ROOT)
     assert len(offsets) == 3
-    assert not policies(zone, ROOT)
+    assert not policy_versions(zone, ROOT)
 
 
 def test_replacement_needs_the_root_key_of_this_federation(fleet: Fleet) -> None:
@@ -265,8 +265,8 @@ def test_planned_key_changes_work_before_and_after_a_replacement(fleet: Fleet) -
     fleet.advance(seconds=RECONNECT_TIME_S)
     create_policy(zone, "zone/after", durable_at=ROOT)
 
-    assert sorted(policies(root, "zone")) == ["after", "before"]
-    assert list(policies(zone, ROOT)) == ["after"]
+    assert sorted(policy_versions(root, "zone")) == ["after", "before"]
+    assert list(policy_versions(zone, ROOT)) == ["after"]
 
 
 def test_bundle_from_the_future_does_not_expire_those_of_the_replacement(fleet: Fleet) -> None:

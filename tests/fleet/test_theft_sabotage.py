@@ -18,7 +18,7 @@ from federation.writes.ancestor_keys import AncestorKeys
 from souverix.trust.ca import IssuingCa
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, ROOT, TRUST_DOMAIN, Controller, Fleet
-from tests.fleet.replication import create_policy, policies
+from tests.fleet.replication import create_policy, policy_versions
 
 
 @pytest.mark.parametrize("is_root_known", [True, False])
@@ -41,7 +41,7 @@ def test_region_cannot_occupy_the_position_of_its_revocation(fleet: Fleet, is_ro
     create_policy(region, "region/after")
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    assert list(policies(zone, "region")) == ["after"]
+    assert list(policy_versions(zone, "region")) == ["after"]
 
 
 @pytest.mark.parametrize("is_backup_older", [False, True])
@@ -161,7 +161,7 @@ def test_voided_rotation_is_recovered_across_an_air_gap(fleet: Fleet, stolen: st
     assert read_ca().key.public_key() == key
     assert trust.is_withdrawn(first_ca.certificate)
     assert bool(trust.compromised_cas) == ("compromised" in steps[0])
-    assert "between" in policies(root, "site")
+    assert "between" in policy_versions(root, "site")
     fleet.add_node("new", site)
     root.ctl("auth renew")
     for user in (site.admin, root.admin):

@@ -11,7 +11,7 @@ from souverix.v1 import domain_pb2, policy_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
-from tools.lab.clients import reason_of
+from tools.lab.clients import error_reason
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ def test_a_restarted_region_never_presents_a_missing_zone_as_current(
         assert is_unknown(root, "edge-1")
         with pytest.raises(grpc.RpcError) as rejected:
             read_current_version()
-        assert reason_of(rejected.value) == "NOT_CURRENT"
+        assert error_reason(rejected.value) == "NOT_CURRENT"
     assert is_live(root, "hub-1")
 
     fleet.heal(zone)

@@ -21,7 +21,7 @@ from tests.fleet.replication import (
     continuous_writes,
     create_nodes,
     create_policy,
-    policies,
+    policy_versions,
     update_policy,
 )
 from tests.support.divergence import merge_bug, ranking_bug
@@ -86,7 +86,7 @@ def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(fleet: Fleet,
     # The wrong value is in the zone's checkpoint, so a restart does not help.
     zone.restart()
     fleet.advance(seconds=10)
-    assert policies(zone, "global") == {"sip": "v1"}
+    assert policy_versions(zone, "global") == {"sip": "v1"}
     assert_both_report(root, zone, "global")
     assert differences(root, zone) == differences(zone, root) == {"policies/sip VALUE"}
     assert "MISMATCH" in root.ctl("get controllers").out
@@ -98,7 +98,7 @@ def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(fleet: Fleet,
     fleet.advance(seconds=5)
     sync()
 
-    assert policies(zone, "global") == {"sip": "v2"}
+    assert policy_versions(zone, "global") == {"sip": "v2"}
     assert_both_verified(root, zone, since_s=replay_s)
     assert len(audit_entries(root, "ReplayLog", "zone")) == 1
 
@@ -117,7 +117,7 @@ def test_a_ranking_bug_is_reported(fleet: Fleet, transport: str) -> None:
             fleet.heal(zone)
         sync()
 
-        assert policies(root, "zone") != policies(zone, "zone")
+        assert policy_versions(root, "zone") != policy_versions(zone, "zone")
         assert_both_report(root, zone, "zone")
         assert differences(zone, root) == {"policies/sip WINNER"}
 

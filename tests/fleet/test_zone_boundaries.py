@@ -9,7 +9,7 @@ from souverix.v1 import controller_pb2, node_pb2
 from souverix.v1.child_limit_pb2 import LIMITED_DATA_REPORTS
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import create_policy, only_peer, policies
+from tests.fleet.replication import create_policy, only_peer, policy_versions
 
 
 def write_revisions(zone: Controller, revisions: range) -> None:
@@ -36,7 +36,7 @@ def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet
     create_policy(zone, "zone/urgent")
     fleet.advance(seconds=30)
 
-    assert policies(root, "zone") == {"urgent": "v1"}
+    assert policy_versions(root, "zone") == {"urgent": "v1"}
     assert revision(root) < revision(zone) == 60
     [wait] = only_peer(zone).limit_waits
     assert wait.data == LIMITED_DATA_REPORTS

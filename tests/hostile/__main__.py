@@ -1,6 +1,6 @@
 """`python -m tests.hostile`: sends all hostile cases, and prints one line of JSON. The tests send a share of them."""
 
 from tests.hostile.attack import run
-from tools.benchmarks.report import line
+from tools.benchmarks.report import to_json_line
 
-print(line(run()))
+print(to_json_line(run()))

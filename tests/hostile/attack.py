@@ -22,12 +22,12 @@ from typing import Any, NamedTuple, Protocol
 
 from tests.hostile.bundles import bundles
 from tests.hostile.documents import certificates, chains, envelopes, requests, sboms
-from tests.hostile.mutations import mutated
+from tests.hostile.mutations import mutate
 from tests.hostile.newcomers import newcomers
 from tests.hostile.runs import runs
 from tests.hostile.streams import deposits, returning_nodes
 from tests.hostile.tokens import peoples_tokens
-from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.report import build_report, print_progress, rounded
 
 SEED = 20_260_101
 
@@ -92,12 +92,12 @@ KINDS: Mapping[str, Kind] = {
 }
 
 
-class Harmed(AssertionError):
+class AttackSucceeded(AssertionError):
     """A case did harm. The message says which, and where its bytes are stored."""
 
 
 @dataclass(slots=True)
-class Attacked:
+class AttackReport:
     """The results of one kind."""
 
     outcomes: Counter[str] = field(default_factory=Counter)
@@ -113,18 +113,18 @@ class Attacked:
 
 
 def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
-    """Runs all kinds, or a `share` of their cases. Raises `Harmed`."""
-    say(f"hostile: seed {seed}")
-    found: dict[str, Attacked] = {}
+    """Runs all kinds, or a `share` of their cases. Raises `AttackSucceeded`."""
+    print_progress(f"hostile: seed {seed}")
+    found: dict[str, AttackReport] = {}
     for name, kind in KINDS.items():
         count = max(1, round(kind.cases * share))
         with tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path, kind.target(Path(path)) as target:
             found[name] = attack(name, target, seed, count)
-        say(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
+        print_progress(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
     took_s = sum(each.took_s for each in found.values())
     genuine_s = sum(each.genuine_s * each.cases for each in found.values())
     cases = sum(each.cases for each in found.values())
-    return report(
+    return build_report(
         "hostile",
         "cases/s",
         [cases / took_s],
@@ -137,9 +137,9 @@ def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
     )
 
 
-def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
-    """Sends `count` cases to a target, the hand-made ones first. Raises `Harmed`."""
-    attacked = Attacked(genuine_s=_judged_genuine(name, target))
+def attack(name: str, target: Target, seed: int, count: int) -> AttackReport:
+    """Sends `count` cases to a target, the hand-made ones first. Raises `AttackSucceeded`."""
+    attacked = AttackReport(genuine_s=_judged_genuine(name, target))
     before, attacked.before_mib = target.state(), target.resident_mib()
     for number, data in enumerate(_cases(f"{seed}/{name}", target, count)):
         if any(target.is_same(data, original) for original in target.originals):
@@ -156,18 +156,20 @@ def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
         attacked.outcomes[outcome] += 1
     attacked.after_mib = target.resident_mib()
     if attacked.after_mib - attacked.before_mib > MAX_GROWTH_MIB:
-        raise Harmed(f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB")
+        raise AttackSucceeded(
+            f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB"
+        )
     return attacked
 
 
 def _judged_genuine(name: str, target: Target) -> float:
-    """Returns the seconds that a valid input takes. Raises `Harmed` if one is refused, because then refusals prove
+    """Returns the seconds that a valid input takes. Raises `AttackSucceeded` if one is refused, because then refusals prove
     nothing.
     """
     began_s = time.perf_counter()
     for number in range(GENUINE):
         if not target.is_genuine(target.originals[number % len(target.originals)]):
-            raise Harmed(f"{name}: a genuine one is refused")
+            raise AttackSucceeded(f"{name}: a genuine one is refused")
     return (time.perf_counter() - began_s) / GENUINE
 
 
@@ -176,17 +178,17 @@ def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
     yield from crafted
     chance = random.Random(seed)
     for _ in range(count - len(crafted)):
-        yield mutated(chance, chance.choice(target.originals), target.originals)
+        yield mutate(chance, chance.choice(target.originals), target.originals)
 
 
 @contextmanager
 def _blamed(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
-    """Stores the bytes of a case that did harm, and raises `Harmed`."""
+    """Stores the bytes of a case that did harm, and raises `AttackSucceeded`."""
     try:
         yield
     except Exception as error:  # any exception is what is looked for
         with tempfile.NamedTemporaryFile(prefix=f"hostile-{name}-", delete=False) as kept:
             kept.write(data)
-        raise Harmed(
+        raise AttackSucceeded(
             f"{name}, seed {seed}, case {number} ({type(error).__name__}: {error}); its bytes are in {kept.name}"
         ) from error

@@ -22,7 +22,7 @@ from federation.rules.root_succession import sign_succession
 from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, node_pb2
-from tests.hostile.zone import TIMEOUT_S, exported, key_of
+from tests.hostile.zone import TIMEOUT_S, export_zone_bundle, read_signing_key
 from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
@@ -42,7 +42,7 @@ BOMB_BYTES = 256 * 1024 * 1024
 def bundles(directory: Path) -> Iterator[Bundles]:
     """Runs a region, and makes a bundle of its zone."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
-        genuine = exported(federation)
+        genuine = export_zone_bundle(federation)
         with region_from_before(federation), grpc.insecure_channel(federation.address(REGION)) as channel:
             yield Bundles(federation, channel, genuine)
 
@@ -53,7 +53,7 @@ class Bundles:
     def __init__(self, federation: LocalFederation, channel: grpc.Channel, genuine: bytes) -> None:
         self.originals = [genuine]
         self._region = federation.plan(REGION).controller
-        self._signer = key_of(federation, ZONE)
+        self._signer = read_signing_key(federation, ZONE)
         self._pid = federation.processes[f"{REGION}/r1"].pid
         self._bundles = Stub(channel)
         self._streams = Stub(channel)

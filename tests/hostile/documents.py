@@ -30,7 +30,7 @@ from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
-from tests.hostile.here import InProcess, made
+from tests.hostile.here import InProcess, target_factory
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)
@@ -336,4 +336,6 @@ class _Requests(InProcess):
         return verify_csr(original) == self._key.public_key()
 
 
-envelopes, sboms, certificates, chains, requests = map(made, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests))
+envelopes, sboms, certificates, chains, requests = map(
+    target_factory, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests)
+)

@@ -22,7 +22,7 @@ class InProcess:
         return resident_mib()
 
 
-def made(target: Callable[[], Any]) -> Callable[[Path], Any]:
+def target_factory(target: Callable[[], Any]) -> Callable[[Path], Any]:
     """Creates a target that needs no directory, in the form that `hostile` expects."""
 
     @contextmanager

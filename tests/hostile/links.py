@@ -93,7 +93,7 @@ def evaluate(case: Case) -> str:
             return "OUT_OF_PLACE"
 
 
-def says_the_same(case: Case) -> bool:
+def is_equivalent(case: Case) -> bool:
     """Returns whether a damaged frame still means the same as the original. Protobuf can encode the same message in
     many ways.
     """

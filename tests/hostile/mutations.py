@@ -34,7 +34,7 @@ SPLINTERS = (
 REPEATS = (1, 2, 500)
 
 
-def mutated(chance: random.Random, data: bytes, others: Sequence[bytes]) -> bytes:
+def mutate(chance: random.Random, data: bytes, others: Sequence[bytes]) -> bytes:
     """Returns the data with one to `MAX_FAULTS` faults. Some faults insert pieces of `others`."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, MAX_FAULTS)):

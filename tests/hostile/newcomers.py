@@ -42,7 +42,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import enrollment_pb2
 from tests.hostile.here import InProcess
-from tests.hostile.mutations import mutated
+from tests.hostile.mutations import mutate
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
@@ -155,13 +155,13 @@ class _Newcomers(InProcess):
             asked = Request.FromString(chance.choice(self.originals))
             match chance.randrange(3):
                 case 0:
-                    token = mutated(chance, asked.token.encode(), [b"global.open."])
+                    token = mutate(chance, asked.token.encode(), [b"global.open."])
                     asked.token = token.decode("latin-1")
                 case 1:
-                    node = mutated(chance, asked.node.encode(), [b"edge-7edge-8"])
+                    node = mutate(chance, asked.node.encode(), [b"edge-7edge-8"])
                     asked.node = node.decode("latin-1")
                 case _:
-                    asked.request = mutated(chance, asked.request, [self._request])
+                    asked.request = mutate(chance, asked.request, [self._request])
             yield asked.SerializeToString()
 
     def is_same(self, data: bytes, original: bytes) -> bool:

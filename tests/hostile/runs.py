@@ -32,8 +32,8 @@ from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import stream_pb2
-from tests.hostile.mutations import mutated
-from tests.hostile.zone import exported, key_of
+from tests.hostile.mutations import mutate
+from tests.hostile.zone import export_zone_bundle, read_signing_key
 from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
@@ -50,7 +50,7 @@ READ_BYTES = 1024 * 1024
 def runs(directory: Path) -> Iterator[Runs]:
     """Reads the log of a region, and the zone's runs that follow."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
-        genuine = exported(federation)
+        genuine = export_zone_bundle(federation)
         with region_from_before(federation):
             commits = asyncio.run(_log_of(federation))
         yield Runs(federation, commits, genuine)
@@ -63,8 +63,8 @@ class Runs:
         region, zone = federation.plan(REGION), federation.plan(ZONE)
         self._identity = Identity(region.controller, REGION, "1")
         self._peer = zone.controller
-        self._signer = key_of(federation, REGION)
-        self._zone_key = key_of(federation, ZONE)
+        self._signer = read_signing_key(federation, REGION)
+        self._zone_key = read_signing_key(federation, ZONE)
         self._root_key = _root_of(federation)
         self._commits = commits
         self._state = self._replayed()
@@ -218,11 +218,11 @@ def _spoil_field(chance: random.Random, run: event_pb2.Run) -> None:
     match chance.randrange(5):
         case 0:
             at = chance.randrange(len(events))
-            run.events[at] = mutated(chance, events[at], events)
+            run.events[at] = mutate(chance, events[at], events)
         case 1:
-            run.seal.signature = mutated(chance, run.seal.signature, events)
+            run.seal.signature = mutate(chance, run.seal.signature, events)
         case 2:
-            run.seal.chain_hash = mutated(chance, run.seal.chain_hash, events)
+            run.seal.chain_hash = mutate(chance, run.seal.chain_hash, events)
         case 3:
             run.seal.key_id = _spoiled_text(chance, run.seal.key_id)
         case _:
@@ -231,7 +231,7 @@ def _spoil_field(chance: random.Random, run: event_pb2.Run) -> None:
 
 def _spoiled_text(chance: random.Random, text: str) -> str:
     data = text.encode()
-    return mutated(chance, data, [data]).decode(errors="replace")
+    return mutate(chance, data, [data]).decode(errors="replace")
 
 
 def _renamed(run: event_pb2.Run) -> None:

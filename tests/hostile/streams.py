@@ -16,7 +16,7 @@ from controller.nodelink.session_states import NodeSession, SessionState, Sessio
 from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.hostile import links
-from tests.hostile.here import InProcess, made
+from tests.hostile.here import InProcess, target_factory
 
 #: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by somebody who knows
 #: the protocol but has no key. Damaged bytes mostly make the whole stream invalid.
@@ -200,7 +200,7 @@ class _Deposits(InProcess):
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         try:
-            return links.says_the_same(links.Case(0, "deposit", "", data, original))
+            return links.is_equivalent(links.Case(0, "deposit", "", data, original))
         except DecodeError:
             return False
 
@@ -211,4 +211,4 @@ class _Deposits(InProcess):
         return self.take(original) == "ACCEPTED"
 
 
-returning_nodes, deposits = map(made, (_ReturningNodes, _Deposits))
+returning_nodes, deposits = map(target_factory, (_ReturningNodes, _Deposits))

@@ -6,7 +6,7 @@ import grpc
 
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import controller_pb2
-from tools.benchmarks.cut_off_zone import REGION, ZONE, cut_off, start_zone
+from tools.benchmarks.cut_off_zone import REGION, ZONE, prepare_partitioned_zone, start_zone
 from tools.lab.federation import LocalFederation
 from tools.lab.stubs import Stub
 
@@ -17,9 +17,9 @@ EVENTS = 120
 TIMEOUT_S = 30.0
 
 
-def exported(federation: LocalFederation) -> bytes:
+def export_zone_bundle(federation: LocalFederation) -> bytes:
     """Returns a bundle with everything that the zone wrote while it was disconnected. The zone is stopped."""
-    cut_off(federation, EVENTS)
+    prepare_partitioned_zone(federation, EVENTS)
     start_zone(federation)
     request = controller_pb2.ExportBundleRequest(audience=federation.plan(REGION).controller)
     with grpc.insecure_channel(federation.address(ZONE)) as channel:
@@ -29,7 +29,7 @@ def exported(federation: LocalFederation) -> bytes:
     return data
 
 
-def key_of(federation: LocalFederation, domain: str) -> Ed25519Signer:
+def read_signing_key(federation: LocalFederation, domain: str) -> Ed25519Signer:
     """Returns the signing key of a domain's controller."""
     controller = federation.plan(domain).controller
     return Ed25519Signer.load(federation.directory / f"{controller}.pem")

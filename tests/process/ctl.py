@@ -17,7 +17,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 @dataclass
-class Printed:
+class CtlOutput:
     """The result of one run."""
 
     code: int
@@ -48,16 +48,16 @@ class Ctl:
             defaults["SOUVERIX_TLS"] = context.tls
         return cls(context.server, **defaults | environment)
 
-    def __call__(self, *arguments: str | Path, code: int = 0) -> Printed:
+    def __call__(self, *arguments: str | Path, code: int = 0) -> CtlOutput:
         """Runs the program. It must end with this exit code."""
         printed = self.run(*arguments)
         assert printed.code == code, printed
         return printed
 
-    def run(self, *arguments: str | Path) -> Printed:
+    def run(self, *arguments: str | Path) -> CtlOutput:
         """One run, however it ends."""
         finished = forked_programs.run(self._command(*arguments), self._environment())
-        printed = Printed(finished.returncode, finished.stdout, finished.stderr)
+        printed = CtlOutput(finished.returncode, finished.stdout, finished.stderr)
         assert "Traceback" not in printed.err, printed
         return printed
 
@@ -85,8 +85,8 @@ class Ctl:
         }
 
 
-def run_controller(*arguments: str | Path, code: int = 0) -> Printed:
+def run_controller(*arguments: str | Path, code: int = 0) -> CtlOutput:
     """Runs a `souverix-controller` command, which must end with this exit code."""
     ran = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
     assert ran.returncode == code, ran
-    return Printed(ran.returncode, ran.stdout, ran.stderr)
+    return CtlOutput(ran.returncode, ran.stdout, ran.stderr)

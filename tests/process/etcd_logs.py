@@ -22,7 +22,7 @@ POLL_S = 0.005
 
 
 @asynccontextmanager
-async def opened(*endpoints: str, password: EtcdPassword | None = None) -> AsyncIterator[EtcdLog]:
+async def open_etcd_log(*endpoints: str, password: EtcdPassword | None = None) -> AsyncIterator[EtcdLog]:
     """Opens the log below PREFIX at these endpoints."""
     log = EtcdLog(EtcdAccess(endpoints=endpoints, password=password), PREFIX)
     try:
@@ -40,7 +40,7 @@ async def read_all(log: Log) -> list[CommitAt]:
     return commits
 
 
-async def use_up_quota(endpoint: str) -> int:
+async def exhaust_quota(endpoint: str) -> int:
     """Writes one key of another's until etcd takes no more. Returns the revision of the last write."""
     async with Etcd(EtcdAccess(endpoints=[endpoint])) as raw:
         revision = 0

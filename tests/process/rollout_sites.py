@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.updated_nodes import TOP, Site, new_site
+from tests.process.updated_nodes import TOP, AgentSite, new_site
 from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 
@@ -26,6 +26,6 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 
 
 @pytest.fixture
-def site(federation: LocalFederation) -> Iterator[Site]:
+def site(federation: LocalFederation) -> Iterator[AgentSite]:
     with new_site(federation, "site") as found:
         yield found

@@ -17,7 +17,7 @@ _ZSTD_FRAME = bytes.fromhex("28b52ffd")
 _GZIP_MEMBER = bytes.fromhex("1f8b08")
 
 
-def files_with(directory: Path, text: str) -> set[str]:
+def files_leaking(directory: Path, text: str) -> set[str]:
     """The files below a directory that contain a text or something from which it can be guessed."""
     found = set()
     # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
@@ -25,12 +25,12 @@ def files_with(directory: Path, text: str) -> set[str]:
     for file in filter(Path.is_file, paths):
         # Some are short-lived, like the mark of an updater that runs.
         with contextlib.suppress(FileNotFoundError):
-            if not file.is_symlink() and shows(file.read_bytes(), text):
+            if not file.is_symlink() and leaks(file.read_bytes(), text):
                 found.add(str(file.relative_to(directory)))
     return found
 
 
-def shows(data: bytes, text: str) -> bool:
+def leaks(data: bytes, text: str) -> bool:
     """Whether data contains a text, or its base64 or SHA-256, also in compressed parts."""
     wanted = [text.encode(), text.encode().hex().encode()]
     # In base64, a text has one of three forms, depending on what is before it.

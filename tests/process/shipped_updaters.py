@@ -6,7 +6,7 @@ import shlex
 import shutil
 
 from souverix.node.updates.declaration import BUILTIN_UPDATERS_DIR
-from tests.process.updated_nodes import Site
+from tests.process.updated_nodes import AgentSite
 
 #: Installs version 1.0 of `app` and of the package that it needs, and offers only the later ones.
 PACKAGES = r"""
@@ -25,7 +25,7 @@ echo 'deb [trusted=yes] file:/repository ./' > /etc/apt/sources.list
 """
 
 
-def updater_behind(site: Site, name: str, *command: str) -> str:
+def wrap_updater(site: AgentSite, name: str, *command: str) -> str:
     """Returns a program that calls a shipped updater through a command."""
     copies = shutil.copytree(BUILTIN_UPDATERS_DIR, site.federation.directory / f"{site.domain}-updaters")
     program = copies / "behind"

@@ -23,7 +23,7 @@ from souverix.v1.policy_pb2 import WatchPoliciesRequest
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
 from tests.support.fakes.tokens import AUDIENCE, ISSUER, Provider
-from tests.support.processes.operator_shell import commands_on
+from tests.support.processes.operator_shell import read_shell_blocks
 from tests.support.processes.starter import free_port
 from tools.docs.sources import ROOT
 from tools.lab.federation import LocalFederation
@@ -77,9 +77,9 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
 
 @pytest.mark.usefixtures("grpcurl_binary")
 def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path: Path) -> None:
-    create_user, join = commands_on("use/api.md#obtain-a-certificate")
-    timer, script = commands_on("use/api.md#renew-from-another-language")
-    daily_job = commands_on("use/api.md#credentials-for-a-ci-job")[0]
+    create_user, join = read_shell_blocks("use/api.md#obtain-a-certificate")
+    timer, script = read_shell_blocks("use/api.md#renew-from-another-language")
+    daily_job = read_shell_blocks("use/api.md#credentials-for-a-ci-job")[0]
     (tmp_path / "client").symlink_to(ROOT / "client")
     deployment.run_as_admin(create_user, tmp_path)
     *_, contexts, tls = run_shell(join + "echo $SOUVERIX_CONTEXTS $CERTS", tmp_path).split()
@@ -108,7 +108,7 @@ def test_guide_obtains_and_renews_a_certificate(deployment: Deployment, tmp_path
 
 @pytest.mark.usefixtures("grpcurl_binary")
 def test_guide_authenticates_an_ephemeral_job(deployment: Deployment, tmp_path: Path) -> None:
-    _, grant_role, job = commands_on("use/api.md#credentials-for-a-ci-job")
+    _, grant_role, job = read_shell_blocks("use/api.md#credentials-for-a-ci-job")
     deployment.run_as_admin(grant_role, tmp_path)
     shutil.copy(deployment.roots, tmp_path)
     token = deployment.provider.token("pipeline")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.updated_nodes import TOP, Node, Site, new_site
+from tests.process.updated_nodes import TOP, AgentSite, Node, new_site
 from tests.support.builders.tar_releases import application
 from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
@@ -19,7 +19,7 @@ ADD = ("--updater", "web=files", "--version", "web=1")
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgentSite]:
     """The owner of the node `open` allows applications, that of `shut` does not."""
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     allowed = f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
@@ -39,7 +39,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Site) -> None:
+def test_component_is_added_and_removed_by_policy_override_and_rollout(site: AgentSite) -> None:
     directory = site.nodes[0].directory
     program, data = directory / "web/current", directory / "web/data/rows"
 

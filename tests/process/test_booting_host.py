@@ -45,7 +45,7 @@ def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local
         yield laid_out
 
 
-def ended(module: str, *arguments: str | Path) -> tuple[int, str]:
+def run_to_exit(module: str, *arguments: str | Path) -> tuple[int, str]:
     ran = forked_programs.run([sys.executable, "-m", module, *map(str, arguments)])
     assert "Traceback" not in ran.stderr
     return ran.returncode, ran.stderr
@@ -61,7 +61,7 @@ def controller_ended(federation: LocalFederation, old: str = "", new: str = "") 
     """Runs the controller, with a text of its configuration replaced."""
     config = federation.config_path(ROOT)
     config.write_text(config.read_text().replace(old, new, 1))
-    return ended("controller.main", "run", "--config", config)
+    return run_to_exit("controller.main", "run", "--config", config)
 
 
 @pytest.mark.parametrize("host", NOT_YET_THERE)
@@ -103,11 +103,11 @@ def test_controller_restarts_if_etcd_is_unavailable(federation: LocalFederation)
 
 def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None:
     unmounted = tmp_path / "unmounted"
-    assert ended("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_TEMPFAIL
+    assert run_to_exit("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_TEMPFAIL
     console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
     assert console.exit_code == EXIT_TEMPFAIL
     agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = ended("souverix.node.main", "run", *agent, "--tls", unmounted)
+    code, said = run_to_exit("souverix.node.main", "run", *agent, "--tls", unmounted)
     assert code == 1
     assert "identity.pem: No such file" in said
 
@@ -115,7 +115,7 @@ def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None
 def test_relay_restarts_if_its_address_is_unavailable(federation: LocalFederation, tmp_path: Path) -> None:
     tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
     relay = ("--node", "relay-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = ended("souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600")
+    code, said = run_to_exit("souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600")
     assert code == 1
     assert "listen 203.0.113.7:7600 cannot be bound" in said
 

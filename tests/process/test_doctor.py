@@ -52,7 +52,7 @@ def outcomes(report: Any) -> set[tuple[str, str]]:
 
 
 @dataclass
-class Site:
+class DiagnosedZone:
     """A zone below the root, with the linked node edge-1."""
 
     federation: LocalFederation
@@ -101,13 +101,13 @@ with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
 
 
 @pytest.fixture(scope="module")
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DiagnosedZone]:
     setup = getattr(request, "param", Setup.JOIN)
     directory = tmp_path_factory.mktemp("doctor")
     with LocalFederation(directory, TREE, setup=setup, enrolling=[ZONE]) as federation:
         federation.start_all()
         federation.start_agent(ZONE, "edge-1")
-        made = Site(federation)
+        made = DiagnosedZone(federation)
         made.wait_for_link("agent-edge-1")
         yield made
 
@@ -123,7 +123,7 @@ def behind_firewall() -> Iterator[str]:
 
 
 @with_old_ca
-def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> None:
+def test_every_failure_is_reported_with_a_fix(site: DiagnosedZone, tmp_path: Path) -> None:
     federation, certificates = site.federation, site.federation.certificates
     port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
 
@@ -188,7 +188,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("site", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
-def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> None:
+def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: DiagnosedZone) -> None:
     steps = {(step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")}
     assert outcomes(site.person()) == steps
     assert outcomes(site.node()) == steps | {("keys", "ok"), ("service", "ok")}
@@ -204,7 +204,7 @@ def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> No
     assert "replaced" not in processes[f"{ZONE}/r1"].log_path.read_text().lower()
 
 
-def test_node_detects_that_its_relay_is_disconnected(site: Site) -> None:
+def test_node_detects_that_its_relay_is_disconnected(site: DiagnosedZone) -> None:
     federation, closed = site.federation, f"127.0.0.1:{free_port()}"
     relay = federation.start_relay(ZONE, "relay-1", server=closed)
     site.wait_for_log("agent/relay-1", "upstream_dial_failed")
@@ -230,13 +230,13 @@ def test_node_detects_that_its_relay_is_disconnected(site: Site) -> None:
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
 
 
-def test_high_latency_is_not_reported_as_a_failure(site: Site) -> None:
+def test_high_latency_is_not_reported_as_a_failure(site: DiagnosedZone) -> None:
     with LinkProxy(site.address) as link:
         link.delay(0.4)
         assert {outcome for _, outcome in outcomes(site.node(link.endpoint))} == {"ok"}
 
 
-def test_node_is_healthy_between_scheduled_connections(site: Site) -> None:
+def test_node_is_healthy_between_scheduled_connections(site: DiagnosedZone) -> None:
     site.federation.start_agent(ZONE, "buoy", "--connect-interval", "3600")
     site.wait_for_log("agent/buoy", "scheduled_connection_closed")
     report = site.node(node="buoy")
@@ -245,7 +245,7 @@ def test_node_is_healthy_between_scheduled_connections(site: Site) -> None:
 
 
 @with_old_ca
-def test_expired_certificates_are_reported(site: Site) -> None:
+def test_expired_certificates_are_reported(site: DiagnosedZone) -> None:
     federation, expired = site.federation, "the client certificate expired at"
     for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):
         federation.certificates.issue(ZONE, kind, name, at=LONG_AGO)
@@ -256,7 +256,7 @@ def test_expired_certificates_are_reported(site: Site) -> None:
         process.stop()
 
 
-def test_enrollment_reports_a_wrong_port_immediately(site: Site, tmp_path: Path) -> None:
+def test_enrollment_reports_a_wrong_port_immediately(site: DiagnosedZone, tmp_path: Path) -> None:
     federation = site.federation
     fingerprint = federation.certificates.root_fingerprint
     for name, address, cause in (
@@ -283,7 +283,7 @@ def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(
         shutil.rmtree(data)
         snapshot.rename(data)
         federation.start_controller(ROOT)
-        site = Site(federation)
+        site = DiagnosedZone(federation)
         site.wait_for_log(f"{ZONE}/r1", "confirm-membership --admit zone-1-control")
 
         failure = site.controller()["first_failure"]

@@ -27,7 +27,7 @@ from controller.eventlog.port import CommitAt
 from controller.scheduling.tasks import get_task_error
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
-from tests.process.etcd_logs import PATIENCE_S, PREFIX, TTL_S, follow_until, opened, read_all
+from tests.process.etcd_logs import PATIENCE_S, PREFIX, TTL_S, follow_until, open_etcd_log, read_all
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 from tools.lab.waiting import until
@@ -44,11 +44,11 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
 
 
 async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(etcd: EtcdProcess, tmp_path: Path) -> None:
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         identity = log.identity
     password = etcd.require_password(PREFIX)
 
-    async with opened(etcd.endpoint, password=password) as log:
+    async with open_etcd_log(etcd.endpoint, password=password) as log:
         assert log.identity == identity
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
@@ -59,7 +59,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(etcd: 
         assert storage.store is None or storage.store.file_bytes > 0
 
     with pytest.raises(LogRequestRejected, match="configure an etcd user and password"):
-        async with opened(etcd.endpoint):
+        async with open_etcd_log(etcd.endpoint):
             pytest.fail("opened the log without a password")
 
 
@@ -75,7 +75,7 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
     etcd: EtcdProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, without_token: tuple[StatusCode, str]
 ) -> None:
     """Reproduces the behaviour of etcd 3.5.30 on any version."""
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         identity = log.identity
     password = etcd.require_password(PREFIX)
 
@@ -87,7 +87,7 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
 
     monkeypatch.setattr(rpc, "MaintenanceStub", lambda _: SimpleNamespace(Status=denied))
 
-    async with opened(etcd.endpoint, password=password) as log:
+    async with open_etcd_log(etcd.endpoint, password=password) as log:
         assert log.identity == identity
         storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).measure_storage()
     assert storage.store is None
@@ -109,7 +109,7 @@ async def test_request_survives_repeated_role_changes_for_other_users(
         if roles:
             etcd.etcdctl("role", "add", roles.pop())
 
-    async with opened(etcd.endpoint, password=etcd.require_password(PREFIX)) as log:
+    async with open_etcd_log(etcd.endpoint, password=etcd.require_password(PREFIX)) as log:
         etcd.etcdctl("role", "add", "first")
         with patch.object(Etcd, "renew_token", renew_then_add_role):
             assert (await log.head()).next_offset == 0
@@ -125,7 +125,7 @@ async def test_a_candidate_retries_if_etcd_has_lost_its_lease(etcd: EtcdProcess)
             etcd.etcdctl("lease", "revoke", f"{lease.lease_id:x}")
         return lease
 
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         with patch.object(Etcd, "grant", lose_first_lease):
             lease = await log.campaign("a", PATIENCE_S)
         assert await log.current_leader() == "a"
@@ -153,7 +153,7 @@ async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
 
 
 async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as log, Etcd(EtcdAccess([etcd.endpoint])) as other_user:
+    async with open_etcd_log(etcd.endpoint) as log, Etcd(EtcdAccess([etcd.endpoint])) as other_user:
         revision = (await other_user.put(b"other", b"old")).header.revision
         await other_user.put(b"other", b"new")
         lease = await log.campaign("a", PATIENCE_S)
@@ -166,7 +166,7 @@ async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> N
 
 
 async def test_quota_is_accurate_or_unknown(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         space = await log.space()
     assert space.quota_bytes == (None if space.is_quota_unknown else QUOTA_BYTES)
     assert not space.is_quota_unknown or etcd.series < (3, 6)
@@ -182,7 +182,7 @@ async def test_a_learner_among_the_endpoints_is_skipped(
     learner.start()
     password = etcd.require_password(PREFIX) if with_password else None
 
-    async with opened(learner.endpoint, etcd.endpoint, password=password) as log:
+    async with open_etcd_log(learner.endpoint, etcd.endpoint, password=password) as log:
         lease = await log.campaign("a", TTL_S)
         await log.append(lease.leadership, await log.head(), b"one")
         assert await read_all(log) == [(0, b"one")]
@@ -203,7 +203,7 @@ async def test_idle_follower_keeps_its_watch_and_misses_no_commits(
                 quiet_periods_by_watch[-1] += not events
                 yield () if loses_events else events
 
-    async with opened(etcd.endpoint) as log, asyncio.timeout(PATIENCE_S):
+    async with open_etcd_log(etcd.endpoint) as log, asyncio.timeout(PATIENCE_S):
         lease = await log.campaign("a", PATIENCE_S)
         with patch.object(Etcd, "watch", observed):
             following = asyncio.create_task(follow_until(log, 1, seen))

@@ -20,7 +20,7 @@ from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_leadership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.process.etcd_logs import PATIENCE_S, TTL_S, follow_until, opened, read_all, until_stored
+from tests.process.etcd_logs import PATIENCE_S, TTL_S, follow_until, open_etcd_log, read_all, until_stored
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter, free_port
 from tools.lab.tcp_proxy import TcpProxy
@@ -46,7 +46,7 @@ async def until_seen(seen: Sized, count: int) -> None:
 
 async def test_acknowledged_writes_survive_etcd_crashes_under_load(etcd: EtcdProcess) -> None:
     acknowledged: list[bytes] = []
-    async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as standby:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(etcd.endpoint) as standby:
         lease = await log.campaign("a", PATIENCE_S)
         seen: list[CommitAt] = []
         following = asyncio.create_task(follow_until(standby, 300, seen))
@@ -77,7 +77,7 @@ async def test_follower_sees_each_commit_once_across_partitions_and_compaction(
 ) -> None:
     access = EtcdAccess(endpoints=[etcd.endpoint])
     seen: list[CommitAt] = []
-    async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby, Etcd(access) as raw:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(link.endpoint) as standby, Etcd(access) as raw:
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.head()
         following = asyncio.create_task(follow_until(standby, 90, seen))
@@ -137,7 +137,7 @@ async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(etcd:
 
 
 async def test_follower_resumes_without_gaps_or_duplicates(etcd: EtcdProcess, link: TcpProxy) -> None:
-    async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(link.endpoint) as standby:
         lease, head = await log.campaign("a", PATIENCE_S), await log.head()
         seen: list[CommitAt] = []
         following = asyncio.create_task(follow_until(standby, 200, seen))
@@ -154,7 +154,7 @@ async def test_follower_switches_away_from_a_hung_member(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "IDLE_INTERVAL_S", 0.3)
-    async with opened(etcd.endpoint) as log, opened(link.endpoint, etcd.endpoint) as standby:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(link.endpoint, etcd.endpoint) as standby:
         lease = await log.campaign("a", PATIENCE_S)
         seen: list[CommitAt] = []
         following = asyncio.create_task(follow_until(standby, 2, seen))
@@ -168,7 +168,7 @@ async def test_follower_switches_away_from_a_hung_member(
 
 
 async def test_lease_expires_locally_before_etcd_can_elect_another_leader(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as other:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(etcd.endpoint) as other:
         lease = await log.campaign("a", 3.0)
         head = await log.append(lease.leadership, await log.head(), b"one")
         etcd.pause()
@@ -188,21 +188,21 @@ async def test_lease_expires_locally_before_etcd_can_elect_another_leader(etcd: 
 
 
 async def test_the_lease_of_a_closed_log_expires(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         await log.campaign("a", 2.0)
-    async with opened(etcd.endpoint) as successor, asyncio.timeout(PATIENCE_S):
+    async with open_etcd_log(etcd.endpoint) as successor, asyncio.timeout(PATIENCE_S):
         await successor.campaign("b", TTL_S)
 
 
 async def test_dead_first_endpoint_is_skipped(etcd: EtcdProcess) -> None:
-    async with opened(f"127.0.0.1:{free_port()}", etcd.endpoint) as log:
+    async with open_etcd_log(f"127.0.0.1:{free_port()}", etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
         await log.append(lease.leadership, await log.head(), b"one")
         assert await read_all(log) == [(0, b"one")]
 
 
 async def test_the_leader_keeps_its_lease_when_its_member_hangs(etcd: EtcdProcess, link: TcpProxy) -> None:
-    async with opened(link.endpoint, etcd.endpoint) as log:
+    async with open_etcd_log(link.endpoint, etcd.endpoint) as log:
         lease = await log.campaign("a", 6.0)
         head = await log.append(lease.leadership, await log.head(), b"one")
         link.stall()
@@ -222,12 +222,12 @@ async def test_endpoints_from_different_clusters_are_rejected(
     stranger = EtcdProcess(start_process, etcd_binary, tmp_path / "other")
     stranger.start()
     with pytest.raises(LogError, match="belongs to etcd cluster"):
-        async with opened(etcd.endpoint, stranger.endpoint):
+        async with open_etcd_log(etcd.endpoint, stranger.endpoint):
             pytest.fail("two clusters were taken for one")
 
 
 async def test_campaign_survives_an_outage(etcd: EtcdProcess) -> None:
-    async with opened(etcd.endpoint) as first, opened(etcd.endpoint) as second:
+    async with open_etcd_log(etcd.endpoint) as first, open_etcd_log(etcd.endpoint) as second:
         lease = await first.campaign("a", TTL_S)
         waiting = asyncio.create_task(second.campaign("b", TTL_S))
         await until_stored(first, 0)
@@ -241,7 +241,7 @@ async def test_campaign_survives_an_outage(etcd: EtcdProcess) -> None:
 
 async def test_log_rollback_is_detected(etcd: EtcdProcess, tmp_path: Path) -> None:
     data, copy = tmp_path / "data", tmp_path / "copy"
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
         etcd.kill()
@@ -255,7 +255,7 @@ async def test_log_rollback_is_detected(etcd: EtcdProcess, tmp_path: Path) -> No
     await asyncio.to_thread(shutil.rmtree, data)
     await asyncio.to_thread(shutil.copytree, copy, data)
     await asyncio.to_thread(etcd.start)
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         assert log.identity == witness.identity
         assert await check_continuity(witness, log) is Continuity.REWOUND
         # Even where the log has grown past the witness again, on another branch.

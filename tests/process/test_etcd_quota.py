@@ -13,7 +13,7 @@ import pytest
 from controller.eventlog.errors import LogUnavailable
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.errors import SpaceExceeded
-from tests.process.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, use_up_quota
+from tests.process.etcd_logs import PATIENCE_S, TTL_S, exhaust_quota, open_etcd_log, read_all
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 
@@ -36,10 +36,10 @@ async def test_exhausted_quota_rejects_appends_without_losing_leadership(
         environment = {"ETCDCTL_API": "3"}
         await asyncio.to_thread(subprocess.run, command, check=True, env=environment)
 
-    async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as standby:
+    async with open_etcd_log(etcd.endpoint) as log, open_etcd_log(etcd.endpoint) as standby:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"before")
-        revision = await use_up_quota(etcd.endpoint)
+        revision = await exhaust_quota(etcd.endpoint)
         with pytest.raises(LogUnavailable, match="alarm"):
             await log.append(lease.leadership, head, b"refused")
         assert await read_all(log) == [(0, b"before")]
@@ -59,7 +59,7 @@ async def test_exhausted_quota_rejects_appends_without_losing_leadership(
 async def test_append_committed_despite_a_no_space_error_is_detected(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with opened(etcd.endpoint) as log:
+    async with open_etcd_log(etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
         txn: Callable[..., Awaitable[Any]] = Etcd.txn
 

@@ -119,7 +119,7 @@ class SecuredEtcd:
 
 
 @pytest.fixture
-def secured(start_process: ProcessStarter, etcd_binary: Path, etcdctl_binary: Path, tmp_path: Path) -> SecuredEtcd:
+def secured_etcd(start_process: ProcessStarter, etcd_binary: Path, etcdctl_binary: Path, tmp_path: Path) -> SecuredEtcd:
     authority = new_authority(tmp_path / "authority")
     server = authority.issue("server")
     process = EtcdProcess(
@@ -173,8 +173,8 @@ def _require_login(etcdctl: Callable[[str], object]) -> None:
         etcdctl(command)
 
 
-async def test_the_log_works_over_mutual_tls_with_a_password(secured: SecuredEtcd) -> None:
-    log = secured.log()
+async def test_the_log_works_over_mutual_tls_with_a_password(secured_etcd: SecuredEtcd) -> None:
+    log = secured_etcd.log()
     try:
         await log.open(NONCE)
         lease = await log.campaign("a", TTL_S)
@@ -185,11 +185,13 @@ async def test_the_log_works_over_mutual_tls_with_a_password(secured: SecuredEtc
         await log.close()
 
 
-def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(secured: SecuredEtcd, tmp_path: Path) -> None:
-    tls = secured.authority.issue("replica")
+def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
+    secured_etcd: SecuredEtcd, tmp_path: Path
+) -> None:
+    tls = secured_etcd.authority.issue("replica")
     (tmp_path / "password").write_text(PASSWORD.password)
     options = (
-        f"--etcd-endpoints={secured.process.endpoint}",
+        f"--etcd-endpoints={secured_etcd.process.endpoint}",
         *(f"--etcd-ca={tls.ca_certificate}", f"--etcd-cert={tls.certificate}", f"--etcd-key={tls.key}"),
         *(f"--etcd-user={PASSWORD.user}", f"--etcd-password-file={tmp_path / 'password'}"),
     )
@@ -207,8 +209,8 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(secured: 
     assert not (tmp_path / "second").exists()
 
 
-async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(secured: SecuredEtcd) -> None:
-    log, standby = secured.log(), secured.log()
+async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(secured_etcd: SecuredEtcd) -> None:
+    log, standby = secured_etcd.log(), secured_etcd.log()
     seen: list[CommitAt] = []
     try:
         await log.open(NONCE)
@@ -218,8 +220,8 @@ async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(secured:
         head = await log.append(lease.leadership, await log.head(), b"one")
         await until(lambda: len(seen) == 1, "the first commit")
         # Simple tokens live in the server's memory alone.
-        secured.process.kill()
-        await asyncio.to_thread(secured.process.start)
+        secured_etcd.process.kill()
+        await asyncio.to_thread(secured_etcd.process.start)
         async with asyncio.timeout(PATIENCE_S):
             await log.append(lease.leadership, head, b"two")
             await following
@@ -232,8 +234,8 @@ async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(secured:
         await standby.close()
 
 
-async def test_wrong_password_is_rejected(secured: SecuredEtcd) -> None:
-    log = secured.log(password=EtcdPassword(PASSWORD.user, "guess"))
+async def test_wrong_password_is_rejected(secured_etcd: SecuredEtcd) -> None:
+    log = secured_etcd.log(password=EtcdPassword(PASSWORD.user, "guess"))
     try:
         with pytest.raises(LogRequestRejected, match="authentication failed for user 'controller'"):
             await log.open(NONCE)
@@ -241,8 +243,8 @@ async def test_wrong_password_is_rejected(secured: SecuredEtcd) -> None:
         await log.close()
 
 
-async def test_missing_password_is_reported_with_a_fix(secured: SecuredEtcd) -> None:
-    log = secured.log(password=None)
+async def test_missing_password_is_reported_with_a_fix(secured_etcd: SecuredEtcd) -> None:
+    log = secured_etcd.log(password=None)
     try:
         with pytest.raises(LogRequestRejected):
             await log.open(NONCE)
@@ -250,8 +252,8 @@ async def test_missing_password_is_reported_with_a_fix(secured: SecuredEtcd) -> 
         await log.close()
 
 
-async def test_access_to_another_users_prefix_is_denied(secured: SecuredEtcd) -> None:
-    log = secured.log(prefix="/souverix/global")
+async def test_access_to_another_users_prefix_is_denied(secured_etcd: SecuredEtcd) -> None:
+    log = secured_etcd.log(prefix="/souverix/global")
     try:
         with pytest.raises(LogRequestRejected, match="permission denied"):
             await log.open(NONCE)
@@ -260,10 +262,10 @@ async def test_access_to_another_users_prefix_is_denied(secured: SecuredEtcd) ->
 
 
 async def test_server_with_an_untrusted_ca_is_rejected(
-    secured: SecuredEtcd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    secured_etcd: SecuredEtcd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
-    log = secured.log(tls=new_authority(tmp_path / "stranger").issue("replica"))
+    log = secured_etcd.log(tls=new_authority(tmp_path / "stranger").issue("replica"))
     try:
         with pytest.raises(LogUnavailable, match=r"(?i)certificate|handshake|ssl"):
             await log.open(NONCE)
@@ -271,9 +273,11 @@ async def test_server_with_an_untrusted_ca_is_rejected(
         await log.close()
 
 
-async def test_client_without_a_certificate_is_rejected(secured: SecuredEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_without_a_certificate_is_rejected(
+    secured_etcd: SecuredEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
-    log = secured.log(tls=TlsFiles(secured.authority.file))
+    log = secured_etcd.log(tls=TlsFiles(secured_etcd.authority.file))
     try:
         with pytest.raises(LogUnavailable, match="no etcd member is reachable"):
             await log.open(NONCE)

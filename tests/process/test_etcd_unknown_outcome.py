@@ -11,7 +11,7 @@ import pytest
 from controller.eventlog import etcd_log
 from controller.eventlog.errors import Fenced, LogUnavailable, OutcomeUnknown
 from controller.eventlog.etcd import connection
-from tests.process.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, until_stored
+from tests.process.etcd_logs import PATIENCE_S, TTL_S, open_etcd_log, read_all, until_stored
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 from tools.lab.tcp_proxy import TcpProxy
@@ -33,7 +33,7 @@ async def link(etcd: EtcdProcess) -> AsyncIterator[TcpProxy]:
 
 
 async def test_append_with_a_lost_response_is_committed_once(etcd: EtcdProcess, link: TcpProxy) -> None:
-    async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
+    async with open_etcd_log(link.endpoint) as log, open_etcd_log(etcd.endpoint) as observer:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_replies()
@@ -47,7 +47,7 @@ async def test_append_with_a_lost_response_is_committed_once(etcd: EtcdProcess, 
 
 
 async def test_lost_append_request_is_retried(etcd: EtcdProcess, link: TcpProxy) -> None:
-    async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
+    async with open_etcd_log(link.endpoint) as log, open_etcd_log(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_requests()
@@ -61,7 +61,7 @@ async def test_lost_append_request_is_retried(etcd: EtcdProcess, link: TcpProxy)
 
 
 async def test_append_preempted_by_a_new_leader_is_reported_as_fenced(etcd: EtcdProcess, link: TcpProxy) -> None:
-    async with opened(link.endpoint) as log, opened(etcd.endpoint) as successor:
+    async with open_etcd_log(link.endpoint) as log, open_etcd_log(etcd.endpoint) as successor:
         lease = await log.campaign("a", TTL_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
         link.swallow_requests()
@@ -82,7 +82,7 @@ async def test_undeterminable_outcome_is_reported_as_unknown(
     monkeypatch.setattr(etcd_log, "RESOLVE_TIMEOUT_S", 0.5)
     monkeypatch.setattr(connection, "ATTEMPT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 1.0)
-    async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
+    async with open_etcd_log(link.endpoint) as log, open_etcd_log(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.head()
         link.swallow_replies()
@@ -97,7 +97,7 @@ async def test_unsent_append_is_reported_as_not_sent(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
-    async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
+    async with open_etcd_log(link.endpoint) as log, open_etcd_log(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.head()
         link.cut()

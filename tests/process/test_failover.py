@@ -14,7 +14,7 @@ import pytest
 from controller.config.sections import AgentsSection
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
 from tests.process.policy_load import PolicyLoad, all_policies
-from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -74,7 +74,7 @@ def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(federation: 
             with pytest.raises(grpc.RpcError) as refused:
                 at_old.create_policy(DOMAIN, f"by-the-old-leader-{number}", "v1")
             assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-            assert reason_of(refused.value) in ("NOT_LEADER", "OUTCOME_UNKNOWN")
+            assert error_reason(refused.value) in ("NOT_LEADER", "OUTCOME_UNKNOWN")
         _ping(at_new)
         assert not [p for p in all_policies(at_new, DOMAIN) if p.startswith("by-the-old-leader")]
         wait_until(
@@ -114,7 +114,7 @@ def test_standby_serves_reads_and_refers_writers_to_the_leader(federation: Local
         at_standby.wait_for_policy(DOMAIN, "read-at-the-standby", "v1")
         with pytest.raises(grpc.RpcError) as refused:
             at_standby.create_policy(DOMAIN, "written-at-the-standby", "v1")
-        assert reason_of(refused.value) == "NOT_LEADER"
+        assert error_reason(refused.value) == "NOT_LEADER"
         request = controller_pb2.GetStatusRequest()
         status = at_standby.stub.GetStatus(request, timeout=DEADLINE_S)
         assert not status.leader

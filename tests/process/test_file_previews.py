@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.updated_nodes import TOP, Node, Rollout, Site, new_site
+from tests.process.updated_nodes import TOP, AgentSite, Node, Rollout, new_site
 from tests.support.builders.archives import tar_of
 from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
@@ -26,7 +26,7 @@ files."web.conf".template = "web.j2"
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgentSite]:
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     monkeypatch.setitem(CONSTANTS, "controller.features.policies.restarts.MAX_COMPARING_S", 60)
     with LocalFederation(tmp_path, [TOP]) as federation:
@@ -43,7 +43,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_node_writes_the_previewed_files_and_follows_label_changes(site: Site, tmp_path: Path) -> None:
+def test_node_writes_the_previewed_files_and_follows_label_changes(site: AgentSite, tmp_path: Path) -> None:
     ctl, archive, declared = site.ctl, tmp_path / "web.tar", tmp_path / "web.json"
     written = site.nodes[0].directory / "web/config/web.conf"
 

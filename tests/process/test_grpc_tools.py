@@ -12,7 +12,7 @@ import pytest
 
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
-from tools.lab.clients import reason_of
+from tools.lab.clients import error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S
@@ -129,4 +129,4 @@ def test_a_malformed_request_is_rejected_with_a_clean_status(federation: LocalFe
             get_policy(b"\xff" * 4, timeout=DEADLINE_S)
 
     assert rejection.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert reason_of(rejection.value) == "MALFORMED"
+    assert error_reason(rejection.value) == "MALFORMED"

@@ -30,8 +30,8 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from tests.process.ctl import Ctl, run_controller
 from tests.support.processes.forked_programs import CONSTANTS
-from tests.support.processes.operator_shell import commands_on
-from tests.support.processes.softhsm import PIN, SoftHsm, halted_module, softhsm_in
+from tests.support.processes.operator_shell import read_shell_blocks
+from tests.support.processes.softhsm import PIN, SoftHsm, create_softhsm, halted_module
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -58,7 +58,7 @@ def federation(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         yield federation
 
 
-def issued(federation: LocalFederation, node: str) -> Credentials:
+def issue_credentials(federation: LocalFederation, node: str) -> Credentials:
     """Credentials that the controller's authority has issued earlier."""
     now, key = datetime.now(UTC), new_tls_key()
     authority = store_of(federation, "global").load_ca(now)
@@ -93,7 +93,7 @@ def item(federation: LocalFederation) -> str:
 
 def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation, hsm: SoftHsm) -> None:
     ctl, settings = Ctl.at(federation, "global"), federation.config_path("global")
-    nodes = [issued(federation, f"n{number}") for number in range(20)]
+    nodes = [issue_credentials(federation, f"n{number}") for number in range(20)]
     federation.start_agent("global", "edge")
 
     def goes_on(policy: str) -> None:
@@ -143,8 +143,8 @@ def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation
 
 def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    with softhsm_in(tmp_path, monkeypatch) as hsm:
-        script = "".join(commands_on("security/hardware.md#store-keys-in-an-hsm"))
+    with create_softhsm(tmp_path, monkeypatch) as hsm:
+        script = "".join(read_shell_blocks("security/hardware.md#store-keys-in-an-hsm"))
         subprocess.run(["bash", "-exc", script], cwd=tmp_path, check=True)
         signer = load_pem_public_key((tmp_path / "release.pub").read_bytes())
         assert is_supported(signer)

@@ -62,7 +62,7 @@ def controller(federation: LocalFederation, *arguments: str) -> subprocess.Compl
     return forked_programs.run([sys.executable, "-m", "controller.main", *arguments, "--config", config])
 
 
-def refusal(federation: LocalFederation, *options: str) -> str:
+def expect_startup_failure(federation: LocalFederation, *options: str) -> str:
     """Starts the root's controller, which must refuse. Returns the id of the log that it misses."""
     ran = controller(federation, "run", *options)
     assert ran.returncode == 1, ran
@@ -112,7 +112,7 @@ def test_a_root_without_its_log_refuses_to_start_until_it_is_restored(
     stop(federation)
     lose_log(federation)
     # A supervisor starts it again and again.
-    assert refusal(federation) == refusal(federation)
+    assert expect_startup_failure(federation) == expect_startup_failure(federation)
     restore(federation, tmp_path / "backup.tar")
 
 
@@ -122,7 +122,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     stop(federation)
     log = federation.data_dir(ROOT) / "log.sqlite"
     first = log.rename(tmp_path / "first.sqlite")
-    first_id = refusal(federation)
+    first_id = expect_startup_failure(federation)
     abandon(federation, first_id)
     after_abandoning = incarnation(federation)
     assert after_abandoning > "1"
@@ -131,7 +131,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     # The option was left in place, and the store has another log.
     lose_log(federation)
     first.rename(log)
-    assert refusal(federation, "--abandon-log", first_id) != first_id
+    assert expect_startup_failure(federation, "--abandon-log", first_id) != first_id
 
     # The backup is of another log than the witness knows.
     lose_log(federation)

@@ -26,7 +26,7 @@ from controller.replica.continuity import get_witness_file, open_log_and_check_c
 from tests.contract.log_steps import append_all, read_all
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.controller.harness import config_of
+from tests.unit.controller.harness import build_controller_config
 
 COMMITS = [b"%d" % number for number in range(2 * BATCH_COMMITS + 10)]
 
@@ -51,7 +51,7 @@ def etcd(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def old(tmp_path: Path) -> ControllerConfig:
-    return config_of("c", "global", tmp_path / "data", bytes(32), log=LogSection(kind="sqlite"))
+    return build_controller_config("c", "global", tmp_path / "data", bytes(32), log=LogSection(kind="sqlite"))
 
 
 @pytest.fixture
@@ -159,7 +159,7 @@ async def test_source_log_remains_usable_after_a_partial_copy(old: ControllerCon
 async def test_prefix_that_contains_another_log_is_rejected(
     old: ControllerConfig, new: ControllerConfig, tmp_path: Path, is_complete: bool
 ) -> None:
-    other = config_of("d", "global", tmp_path / "other", bytes(32), log=old.log)
+    other = build_controller_config("d", "global", tmp_path / "other", bytes(32), log=old.log)
     other_moved = dataclasses.replace(other, log=new.log)
     await serve(other, [b"other"])
     with pytest.raises(Interrupted):

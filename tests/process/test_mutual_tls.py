@@ -24,11 +24,11 @@ from souverix.trust.files import TrustFiles, read_ca, write_identity, write_root
 from souverix.trust.identity import Kind, get_domain_dns_name, get_node_server_name
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import attention_pb2, audit_pb2, connectivity_pb2, controller_pb2, node_pb2, revocation_pb2
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 from tests.support.processes import forked_programs
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.channels import open_channel, served_certificate
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -49,7 +49,7 @@ STATUS = controller_pb2.GetStatusRequest()
 
 
 @dataclass
-class Secured:
+class MtlsFederation:
     """The running federation, and its operators."""
 
     federation: LocalFederation
@@ -82,7 +82,7 @@ class Secured:
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def mtls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MtlsFederation]:
     # These tests issue expired certificates, and replace those of the controllers by hand.
     federation = LocalFederation(
         tmp_path_factory.mktemp("federation"), TREE, setup=Setup.OFFLINE_CA, admins=["user:alice"]
@@ -95,56 +95,56 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         )
         federation.start_agent(ZONE, NODE, *QUICK)
         federation.start_relay(ZONE, RELAY, *QUICK)
-        yield Secured(federation, top, region, zone)
+        yield MtlsFederation(federation, top, region, zone)
 
 
-def test_controllers_agents_and_relays_connect(secured: Secured) -> None:
-    federation = secured.federation
+def test_controllers_agents_and_relays_connect(mtls: MtlsFederation) -> None:
+    federation = mtls.federation
     federation.start_agent(ZONE, "n2", *QUICK, server=federation.relay_address(RELAY))
-    wait_until(lambda: secured.is_live(NODE), "a node live")
-    wait_until(lambda: secured.is_live("n2", RELAY), "a node live by the relay")
-    secured.zone.create_policy(ZONE, "first", "1")
-    secured.top.wait_for_policy(ZONE, "first", "1")
+    wait_until(lambda: mtls.is_live(NODE), "a node live")
+    wait_until(lambda: mtls.is_live("n2", RELAY), "a node live by the relay")
+    mtls.zone.create_policy(ZONE, "first", "1")
+    mtls.top.wait_for_policy(ZONE, "first", "1")
 
 
-def test_simulated_nodes_use_a_relay_certificate(secured: Secured) -> None:
-    secured.federation.start_simulated_agents(ZONE, 3)
-    wait_until(lambda: secured.is_live(f"{ZONE}-n3"), "the third made-up node live")
+def test_simulated_nodes_use_a_relay_certificate(mtls: MtlsFederation) -> None:
+    mtls.federation.start_simulated_agents(ZONE, 3)
+    wait_until(lambda: mtls.is_live(f"{ZONE}-n3"), "the third made-up node live")
 
 
-def test_writer_identity_comes_from_the_certificate_and_not_metadata(secured: Secured) -> None:
-    secured.zone.create_policy(ZONE, "signed", "1")  # With metadata that names another.
+def test_writer_identity_comes_from_the_certificate_and_not_metadata(mtls: MtlsFederation) -> None:
+    mtls.zone.create_policy(ZONE, "signed", "1")  # With metadata that names another.
     request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=50)
 
     def authors() -> set[str]:
-        page = secured.region.stub.ListAuditEntries(request, timeout=DEADLINE_S)
+        page = mtls.region.stub.ListAuditEntries(request, timeout=DEADLINE_S)
         return {e.record.principal for e in page.entries if "policies/signed" in e.record.resource}
 
     assert PRINCIPAL[0][1] == "user:tester"
     wait_until(lambda: authors() == {"user:operator"}, f"its author in the audit log: {authors()}")
 
 
-def test_user_without_a_role_is_denied_and_audited(secured: Secured) -> None:
-    stranger = secured.federation.client_tls(ZONE, "stranger")
-    refusal = secured.refused(stranger)
+def test_user_without_a_role_is_denied_and_audited(mtls: MtlsFederation) -> None:
+    stranger = mtls.federation.client_tls(ZONE, "stranger")
+    refusal = mtls.refused(stranger)
     assert refusal.code() is grpc.StatusCode.PERMISSION_DENIED
     assert "user:stranger has no role" in str(refusal.details())
 
 
-def test_rejection_is_audited_with_the_certificate_identity(secured: Secured) -> None:
+def test_rejection_is_audited_with_the_certificate_identity(mtls: MtlsFederation) -> None:
     with pytest.raises(grpc.RpcError):
-        secured.region.update_policy(REGION, "never-made", "1")
+        mtls.region.update_policy(REGION, "never-made", "1")
     request = audit_pb2.ListAuditEntriesRequest(domain=REGION, page_size=100)
 
     def refused() -> set[str]:
-        page = secured.region.stub.ListAuditEntries(request, timeout=DEADLINE_S)
+        page = mtls.region.stub.ListAuditEntries(request, timeout=DEADLINE_S)
         return {e.record.principal for e in page.entries if e.record.reason == "NOT_FOUND"}
 
     wait_until(lambda: refused() == {"user:operator"}, f"who was refused: {refused()}")
 
 
-def test_cli_authenticates_with_its_certificate(secured: Secured) -> None:
-    federation = secured.federation
+def test_cli_authenticates_with_its_certificate(mtls: MtlsFederation) -> None:
+    federation = mtls.federation
     alice = federation.certificates.leaf(REGION, Kind.USER, "alice")
     command = [sys.executable, "-m", "souverix.cli.main", "--server", federation.address(REGION)]
     command += ["--tls", str(alice), "federation", "status"]
@@ -156,24 +156,24 @@ def test_cli_authenticates_with_its_certificate(secured: Secured) -> None:
         assert (f"{REGION}-control" in ran.stdout) is (code == 0)
 
 
-def test_client_without_a_valid_certificate_is_rejected(secured: Secured, tmp_path: Path) -> None:
-    certificates = secured.federation.certificates
+def test_client_without_a_valid_certificate_is_rejected(mtls: MtlsFederation, tmp_path: Path) -> None:
+    certificates = mtls.federation.certificates
     good = certificates.client_tls(ZONE)
-    assert secured.refused(None).code() is grpc.StatusCode.UNAVAILABLE
+    assert mtls.refused(None).code() is grpc.StatusCode.UNAVAILABLE
     unproved = ClientTls(good.roots_pem, good.server_name)
-    assert secured.refused(unproved).code() is grpc.StatusCode.UNAVAILABLE
-    stranger = authority_below(new_root(new_tls_key(), TRUST_DOMAIN, ROOT, datetime.now(UTC)), ZONE, datetime.now(UTC))
-    alien = issued(tmp_path / "alien", stranger)
+    assert mtls.refused(unproved).code() is grpc.StatusCode.UNAVAILABLE
+    stranger = create_child_ca(new_root(new_tls_key(), TRUST_DOMAIN, ROOT, datetime.now(UTC)), ZONE, datetime.now(UTC))
+    alien = issue_client_tls(tmp_path / "alien", stranger)
     shown = ClientTls(good.roots_pem, good.server_name, alien.key_pem, alien.chain_pem)
-    assert secured.refused(shown).code() is grpc.StatusCode.UNAVAILABLE
+    assert mtls.refused(shown).code() is grpc.StatusCode.UNAVAILABLE
     now, minute = datetime.now(UTC), timedelta(minutes=1)
     for name, begins in (("past", now - 2 * minute), ("future", now + 60 * minute)):
         certificates.issue(ZONE, Kind.USER, name, at=begins, lifetime=minute)
-        refusal = secured.refused(certificates.client_tls(ZONE, name))
+        refusal = mtls.refused(certificates.client_tls(ZONE, name))
         assert refusal.code() is grpc.StatusCode.UNAVAILABLE, name
 
 
-def issued(directory: Path, authority: IssuingCa, name: str = "admin") -> ClientTls:
+def issue_client_tls(directory: Path, authority: IssuingCa, name: str = "admin") -> ClientTls:
     """A user's certificate by any authority, as a client shows it."""
     key = new_tls_key()
     leaf = authority.issue(key.public_key(), Kind.USER, name, datetime.now(UTC))
@@ -183,20 +183,20 @@ def issued(directory: Path, authority: IssuingCa, name: str = "admin") -> Client
     return ClientTls.from_credentials(TrustFiles.in_directory(directory).read(), None)
 
 
-def test_zone_ca_cannot_issue_identities_for_a_sibling(secured: Secured, tmp_path: Path) -> None:
+def test_zone_ca_cannot_issue_identities_for_a_sibling(mtls: MtlsFederation, tmp_path: Path) -> None:
     """With all keys of zone a2's authority: its chain is good to TLS, and it is not the one that is known."""
-    certificates = secured.federation.certificates
+    certificates = mtls.federation.certificates
     now = datetime.now(UTC)
     lost = read_ca(certificates.authority(SIBLING), None, now)
-    false = issued(tmp_path / "false", authority_below(lost, ZONE, now))
+    false = issue_client_tls(tmp_path / "false", create_child_ca(lost, ZONE, now))
     at_the_zone = ClientTls(false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem)
-    refusal = secured.refused(at_the_zone)
+    refusal = mtls.refused(at_the_zone)
     assert refusal.code() is grpc.StatusCode.UNAUTHENTICATED
-    assert reason_of(refusal) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert error_reason(refusal) == "CERTIFICATE_ISSUER_UNKNOWN"
     entries = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=100)
 
     def reasons() -> set[str]:
-        page = secured.zone.stub.ListAuditEntries(entries, timeout=DEADLINE_S)
+        page = mtls.zone.stub.ListAuditEntries(entries, timeout=DEADLINE_S)
         return {entry.record.reason for entry in page.entries}
 
     wait_until(lambda: "CERTIFICATE_ISSUER_UNKNOWN" in reasons(), "the refusal in the audit log")
@@ -214,36 +214,36 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
     return answer
 
 
-def test_impostor_is_rejected_without_recording_a_node_incident(secured: Secured) -> None:
+def test_impostor_is_rejected_without_recording_a_node_incident(mtls: MtlsFederation) -> None:
     """An agent with another node's certificate calls itself n1, at the controller and at the relay."""
-    federation = secured.federation
-    wait_until(lambda: secured.is_live(NODE) and secured.is_live(RELAY), "the agent and the relay")
+    federation = mtls.federation
+    wait_until(lambda: mtls.is_live(NODE) and mtls.is_live(RELAY), "the agent and the relay")
     other = federation.certificates.leaf(ZONE, Kind.NODE, "n9")
     for address in (federation.address(ZONE), federation.relay_address(RELAY)):
         answer = asyncio.run(greet_as(NODE, address, other))
         assert answer.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
         assert "node:n9" in answer.goodbye.message
-    twin = secured.node(NODE)
+    twin = mtls.node(NODE)
     assert twin is not None
     assert "node:n9" not in twin.reconnect_incident.evidence
-    assert secured.is_live(NODE)
+    assert mtls.is_live(NODE)
 
 
-def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(secured: Secured) -> None:
+def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(mtls: MtlsFederation) -> None:
     """Told at the region, heard of by the zone: of a node that dials itself, and of one behind a relay."""
-    federation, certificates = secured.federation, secured.federation.certificates
+    federation, certificates = mtls.federation, mtls.federation.certificates
     federation.start_agent(ZONE, "n5", *QUICK)
     federation.start_agent(ZONE, "n6", *QUICK, server=federation.relay_address(RELAY))
-    wait_until(lambda: secured.is_live("n5") and secured.is_live("n6", RELAY), "both live")
+    wait_until(lambda: mtls.is_live("n5") and mtls.is_live("n6", RELAY), "both live")
     for node in ("n5", "n6"):
         request = revocation_pb2.RevokeCertificateRequest(domain=ZONE, reason="stolen")
         request.identity.principal = f"node:{node}"
-        made = secured.region.stub.RevokeCertificate(request, timeout=DEADLINE_S)
+        made = mtls.region.stub.RevokeCertificate(request, timeout=DEADLINE_S)
         good_from_s = made.revocation.spec.certificates.identity.issued_before.seconds
     entries = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=100)
 
     def ended() -> set[str]:
-        page = secured.zone.stub.ListAuditEntries(entries, timeout=DEADLINE_S)
+        page = mtls.zone.stub.ListAuditEntries(entries, timeout=DEADLINE_S)
         records = (entry.record for entry in page.entries)
         return {r.principal for r in records if r.reason == "CERTIFICATE_REVOKED"}
 
@@ -252,7 +252,7 @@ def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certifi
     raised = attention_pb2.ListAttentionItemsRequest(kinds=kinds)
 
     def callers() -> set[str]:
-        items = secured.zone.stub.ListAttentionItems(raised, timeout=DEADLINE_S).items
+        items = mtls.zone.stub.ListAttentionItems(raised, timeout=DEADLINE_S).items
         return {item.resource for item in items}
 
     wait_until(lambda: "nodes/n5" in callers(), "a caller that is refused, raised")
@@ -262,28 +262,28 @@ def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certifi
     earlier_links = log.read_text().count(opened)
     certificates.issue(ZONE, Kind.NODE, "n5")
     wait_until(lambda: log.read_text().count(opened) > earlier_links, "the node let in")
-    wait_until(lambda: secured.is_live("n5"), "the node live with its new certificate")
-    assert secured.is_live(RELAY)
+    wait_until(lambda: mtls.is_live("n5"), "the node live with its new certificate")
+    assert mtls.is_live(RELAY)
 
 
 def shows(address: str, wanted: str) -> bool:
     return fingerprint(served_certificate(address)) == wanted
 
 
-def says(log: Path, text: str) -> bool:
+def log_contains(log: Path, text: str) -> bool:
     return text in log.read_text()
 
 
-def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(secured: Secured) -> None:
-    federation, certificates = secured.federation, secured.federation.certificates
-    wait_until(lambda: secured.is_live(NODE), "the agent live")
+def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(mtls: MtlsFederation) -> None:
+    federation, certificates = mtls.federation, mtls.federation.certificates
+    wait_until(lambda: mtls.is_live(NODE), "the agent live")
     done, written, failures = threading.Event(), list[str](), list[str]()
 
     def write() -> None:
         while not done.is_set():
             name = f"load-{len(written)}"
             try:
-                secured.zone.create_policy(ZONE, name, "1")
+                mtls.zone.create_policy(ZONE, name, "1")
             except grpc.RpcError as error:
                 failures.append(f"{name}: {error.code()} {error.details()}")
                 return
@@ -304,12 +304,13 @@ def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(secured: Se
         for domain in (REGION, ZONE, SIBLING):
             log = federation.processes[f"{domain}/r1"].log_path
             wait_until(
-                partial(says, log, "switched the parent link to the renewed certificate"), f"{domain} changed over"
+                partial(log_contains, log, "switched the parent link to the renewed certificate"),
+                f"{domain} changed over",
             )
     finally:
         done.set()
         writer.join()
     assert not failures
-    secured.top.wait_for_policy(ZONE, written[-1], "1")
-    assert all(secured.top.policy(ZONE, name) is not None for name in written)
-    wait_until(lambda: secured.is_live(NODE), "the agent live with its new certificate")
+    mtls.top.wait_for_policy(ZONE, written[-1], "1")
+    assert all(mtls.top.policy(ZONE, name) is not None for name in written)
+    wait_until(lambda: mtls.is_live(NODE), "the agent live with its new certificate")

@@ -23,7 +23,7 @@ from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter, free_port
-from tools.lab.clients import reason_of
+from tools.lab.clients import error_reason
 from tools.lab.stubs import Stub
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import DEADLINE_S
@@ -35,7 +35,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 FLEET = "souverix.v1.NodeService"
 
 
-class Asked:
+class ReplicaClient:
     """One replica, as a client meets it."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
@@ -88,7 +88,7 @@ def _soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer) -> AsyncIterator[Asked]:
+async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer) -> AsyncIterator[ReplicaClient]:
     """A replica of the root's controller, once it serves."""
     config = ControllerConfig(
         ControllerSection("global-control", "global", directory / name, replica=name),
@@ -100,7 +100,7 @@ async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer
     async with run_replica(config) as started, grpc.aio.insecure_channel(config.listen.address) as channel:
         await started.wait_until_replayed()
         await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
-        asked = Asked(channel)
+        asked = ReplicaClient(channel)
         await asked.until_health(SERVING)
         yield asked
 
@@ -143,10 +143,10 @@ async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
             assert domain.domain.as_of_time.ToMilliseconds() / 1000 < written_s
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await standby.read(CURRENT)
-            assert reason_of(refused.value) == "NOT_CURRENT"
+            assert error_reason(refused.value) == "NOT_CURRENT"
             with pytest.raises(grpc.aio.AioRpcError) as ended:
                 await to_the_end(watch)
-            assert reason_of(ended.value) == "NOT_CURRENT"
+            assert error_reason(ended.value) == "NOT_CURRENT"
             assert await leader.read(CURRENT) == ("unseen", "")
 
             link.heal()

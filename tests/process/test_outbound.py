@@ -23,7 +23,7 @@ QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
 
 
 @dataclass(frozen=True)
-class Running:
+class OutboundHarness:
     """A controller with two replicas, and its receivers."""
 
     federation: LocalFederation
@@ -56,7 +56,7 @@ class Running:
 
 
 @pytest.fixture
-def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
+def harness(tmp_path: Path, etcd_binary: Path) -> Iterator[OutboundHarness]:
     plans = [DomainPlan(DOMAIN, kind="global", level="global", replicas=2)]
     secret = tmp_path / "secret"
     secret.write_text(SECRET_LINE)
@@ -72,27 +72,27 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
             f'[audit_receiver]\naddress = "{siem.address}"\ntls = false\n',
         )
         federation.start_all()
-        yield Running(federation, hook, siem)
+        yield OutboundHarness(federation, hook, siem)
 
 
-def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(running: Running) -> None:
-    running.quarantine("n1")
-    wait_until(lambda: running.told() == ["nodes/n1"], "the first item")
-    wait_until(lambda: "nodes/n1" in running.audited(), "the first audit entries")
-    running.siem.go_away()
-    running.quarantine("n2")
-    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2"], "the second item")
-    leader = running.federation.wait_for_leader(DOMAIN)
-    running.federation.processes[f"{DOMAIN}/r{leader}"].kill()
-    running.quarantine("n3")
-    running.siem.come_back()
-    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
-    wait_until(lambda: {"nodes/n2", "nodes/n3"} <= running.audited(), "entries of the outage")
+def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(harness: OutboundHarness) -> None:
+    harness.quarantine("n1")
+    wait_until(lambda: harness.told() == ["nodes/n1"], "the first item")
+    wait_until(lambda: "nodes/n1" in harness.audited(), "the first audit entries")
+    harness.siem.go_away()
+    harness.quarantine("n2")
+    wait_until(lambda: harness.told() == ["nodes/n1", "nodes/n2"], "the second item")
+    leader = harness.federation.wait_for_leader(DOMAIN)
+    harness.federation.processes[f"{DOMAIN}/r{leader}"].kill()
+    harness.quarantine("n3")
+    harness.siem.come_back()
+    wait_until(lambda: harness.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
+    wait_until(lambda: {"nodes/n2", "nodes/n3"} <= harness.audited(), "entries of the outage")
 
 
 @pytest.mark.usefixtures("same_day")
-def test_node_availability_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
-    federation = running.federation
+def test_node_availability_is_written_to_a_file(harness: OutboundHarness, tmp_path: Path) -> None:
+    federation = harness.federation
     ctl = Ctl.at(federation, DOMAIN)
     path, month = tmp_path / "month.csv", f"{datetime.now(UTC):%Y-%m}"
 

@@ -26,7 +26,7 @@ from souverix.v1 import artifact_pb2, controller_pb2, payload_pb2
 from tests.process.ctl import Ctl
 from tests.support.builders.tar_releases import release
 from tests.support.processes.starter import accepts_connections
-from tests.support.small_disk import MIB, SmallDisk, may_mount
+from tests.support.small_disk import MIB, SmallDisk, can_mount
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -179,7 +179,7 @@ def test_tampered_content_is_rejected_and_downloaded_again(tree: Tree) -> None:
 
 
 def test_full_disk_rejects_only_payloads(tree: Tree, tmp_path: Path) -> None:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
     digest = tree.upload()
     with SmallDisk(tree.federation.data_dir(ZONE) / "payloads", 2 * SIZE_BYTES):

@@ -12,10 +12,10 @@ import pytest
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
-from tests.process.console.consoles import console_of
+from tests.process.console.consoles import open_user_console
 from tests.process.ctl import Ctl
 from tests.support.builders.archives import tar_of
-from tests.support.builders.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins_text
 from tests.support.builders.tar_releases import application
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -27,7 +27,7 @@ OWNERS = (ALICE.pinned(signs_pins=True), BOB.pinned(signs_pins=True))
 
 
 @dataclass
-class Site:
+class PinnedSignerSite:
     federation: LocalFederation
     directory: Path
     top: Ctl
@@ -102,7 +102,7 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[PinnedSignerSite]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     directory = tmp_path / NODE
     directory.mkdir()
@@ -111,11 +111,11 @@ def site(tmp_path: Path) -> Iterator[Site]:
         f"config_directory = '{directory}/config'\ninspect_interval_s = 1\n"
         f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/added'\nhealthy_s = 0.1\n"
     )
-    (directory / "node.pins.toml").write_text(pins(*OWNERS, THIEF.pinned("app"), threshold=2))
+    (directory / "node.pins.toml").write_text(pins_text(*OWNERS, THIEF.pinned("app"), threshold=2))
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_controller(TOP)
         federation.start_controller(ZONE, module="tests.process.lying_controller")
-        site = Site(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
+        site = PinnedSignerSite(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
         site.start_agent()
         federation.wait_for_leader(TOP)
         federation.wait_for_authority(ZONE)
@@ -124,7 +124,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
-def succeed(site: Site, generation: int, text: str) -> None:
+def publish_next_pins(site: PinnedSignerSite, generation: int, text: str) -> None:
     """Both owners sign a generation of the pins, and it is published at the top."""
     new, out = site.directory / f"{generation}.toml", str(site.directory / f"{generation}.json")
     old = new.with_stem(str(generation - 1)) if generation > 2 else new.with_name("node.pins.toml")
@@ -135,7 +135,7 @@ def succeed(site: Site, generation: int, text: str) -> None:
     site.top("pki", "pins", "publish", out, "--domain", TOP)
 
 
-def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
+def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSite) -> None:
     signature = site.directory / "signature"
     signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
     site.publish("2", "--payload-signature", str(signature))
@@ -145,8 +145,8 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
     # While the node is away, its pins change twice: the stolen key is replaced, and statements are demanded.
     site.federation.processes[f"agent/{NODE}"].stop()
     signers = (*OWNERS, BUILD.pinned("app"))
-    succeed(site, 2, pins(*signers, threshold=2, generation=2))
-    succeed(site, 3, pins(*signers, threshold=2, generation=3, require_statement=["app"]))
+    publish_next_pins(site, 2, pins_text(*signers, threshold=2, generation=2))
+    publish_next_pins(site, 3, pins_text(*signers, threshold=2, generation=3, require_statement=["app"]))
     site.publish("3", "--envelope", site.statement("3", 3, BUILD))
     site.publish("1", "--envelope", site.statement("1", 1, BUILD))
     site.zone("set", "desired-state", NODE, "--version", "app=3")
@@ -154,7 +154,7 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
     shown = site.top("describe", "node", NODE).out
     assert "statement by build, counter 3" in shown
-    with console_of(site.top) as person:
+    with open_user_console(site.top) as person:
         assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
 
     (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
@@ -181,8 +181,8 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
     wait_until(lambda: "rejected" not in site.top("get", "attention").out, "the end of the item")
 
 
-def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: Site) -> None:
-    (site.directory / "node.pins.toml").write_text(pins(BUILD.pinned("app", "web")))
+def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: PinnedSignerSite) -> None:
+    (site.directory / "node.pins.toml").write_text(pins_text(BUILD.pinned("app", "web")))
     calls, archive = site.federation.directory / "added/calls", site.directory / "added.tar"
 
     def add(name: str, version: str, named: str, signer: Signer) -> None:
@@ -209,7 +209,7 @@ def test_malicious_controller_can_add_only_applications_signed_under_that_name(s
     assert calls.read_text() == "start web 4\n"
 
 
-def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: Site) -> None:
+def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: PinnedSignerSite) -> None:
     file, marker = site.directory / "config/app.conf", site.directory / "marker"
     run = f"touch {marker}"
 

@@ -18,19 +18,19 @@ from tests.process.ctl import Ctl
 from tests.process.rollout_sites import TO_2
 from tests.process.rollout_sites import federation as federation
 from tests.process.rollout_sites import site as site
-from tests.process.shipped_updaters import updater_behind
-from tests.process.updated_nodes import CHECK, TOP, Node, Rollout, Site
+from tests.process.shipped_updaters import wrap_updater
+from tests.process.updated_nodes import CHECK, TOP, AgentSite, Node, Rollout
 from tools.lab.waiting import eventually, wait_until
 
 #: A rollout with this condition passes over a node until its door is open.
 IF_OPEN = ("--condition", "labels.door != shut")
 
 
-def set_door(site: Site, node: Node, door: str) -> None:
+def set_door(site: AgentSite, node: Node, door: str) -> None:
     site.ctl("set", "node", node.id, "--label", f"door={door}")
 
 
-def apply_desired(site: Site, node: Node) -> int:
+def apply_desired(site: AgentSite, node: Node) -> int:
     """Returns the exit code, when the node has answered."""
     return site.ctl.run("command", "apply-desired", node.id, "--wait").code
 
@@ -38,7 +38,7 @@ def apply_desired(site: Site, node: Node) -> int:
 # Counts and verdicts.
 
 
-def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Site) -> None:
+def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: AgentSite) -> None:
     canary, other = site.add_node(), site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -54,7 +54,7 @@ def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Site
     assert (canary.runs(), other.starts()) == ("app 2.0", [])
 
 
-def test_offline_node_receives_both_component_rollouts_on_reconnect(site: Site) -> None:
+def test_offline_node_receives_both_component_rollouts_on_reconnect(site: AgentSite) -> None:
     present, absent = site.add_node("app", "modem"), site.add_node("app", "modem")
     site.offer("2.0")
     site.offer("3.1", "modem")
@@ -75,7 +75,7 @@ def test_offline_node_receives_both_component_rollouts_on_reconnect(site: Site) 
         assert (node.runs(), node.runs("modem")) == ("app 2.0", "modem 3.1")
 
 
-def test_failed_node_is_listed_and_retried_on_request(site: Site) -> None:
+def test_failed_node_is_listed_and_retried_on_request(site: AgentSite) -> None:
     lucky = site.add_node()
     unlucky = site.add_node(check="test ! -e ../outage || grep -q 1.0 current/what")
     (unlucky.directory / "outage").touch()
@@ -93,7 +93,7 @@ def test_failed_node_is_listed_and_retried_on_request(site: Site) -> None:
     assert (lucky.starts(), unlucky.starts()) == (["app 2.0"], ["app 2.0", "app 1.0", "app 2.0"])
 
 
-def test_version_without_content_produces_a_warning_and_an_explanation(site: Site) -> None:
+def test_version_without_content_produces_a_warning_and_an_explanation(site: AgentSite) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -107,7 +107,7 @@ def test_version_without_content_produces_a_warning_and_an_explanation(site: Sit
     assert (node.runs(), node.starts()) == ("app 1.0", [])
 
 
-def test_an_aborted_revision_cannot_be_resumed(site: Site) -> None:
+def test_an_aborted_revision_cannot_be_resumed(site: AgentSite) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -124,7 +124,7 @@ def test_an_aborted_revision_cannot_be_resumed(site: Site) -> None:
     assert node.starts() == ["app 1.0"]
 
 
-def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Path) -> None:
+def test_a_node_that_moves_does_not_run_a_script_again(site: AgentSite, tmp_path: Path) -> None:
     runs, settings = tmp_path / "runs", "[scripts]\n"
     for name in ("first", "second"):
         (tmp_path / name).write_text(f"#!/bin/sh\necho {name} >> {runs}\n")
@@ -145,7 +145,7 @@ def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Pat
 # Several sources.
 
 
-def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: Site, tmp_path: Path) -> None:
+def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: AgentSite, tmp_path: Path) -> None:
     node = site.add_node()
     site.await_reports()
     (tmp_path / "password").write_text("open sesame")
@@ -166,7 +166,7 @@ def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: S
     assert node.configuration() == own
 
 
-def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(site: Site) -> None:
+def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(site: AgentSite) -> None:
     node = site.add_node()
     site.await_reports()
     base = site.roll_out("app", "--version", "app=1.0", "--config", "app:password=sesame")
@@ -184,7 +184,7 @@ def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(sit
 # Rollbacks.
 
 
-def test_undo_does_not_roll_back_an_irreversible_release(site: Site) -> None:
+def test_undo_does_not_roll_back_an_irreversible_release(site: AgentSite) -> None:
     node = site.add_node()
     site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
@@ -197,7 +197,7 @@ def test_undo_does_not_roll_back_an_irreversible_release(site: Site) -> None:
     assert node.starts() == ["app 2.0"]
 
 
-def test_rename_does_not_roll_back_an_irreversible_release(site: Site, tmp_path: Path) -> None:
+def test_rename_does_not_roll_back_an_irreversible_release(site: AgentSite, tmp_path: Path) -> None:
     def apply(name: str, version: str) -> str:
         spec = {"components": {"app": {"targetVersion": version}}, "priority": 1, "strategy": {"soakTime": "1s"}}
         policy = {"policy": {"name": f"{site.domain}/{name}", "spec": spec}}
@@ -225,7 +225,7 @@ def test_rename_does_not_roll_back_an_irreversible_release(site: Site, tmp_path:
     assert node.starts() == ["app 2.0"]
 
 
-def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: Site) -> None:
+def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: AgentSite) -> None:
     present, absent = site.add_node(), site.add_node()
     site.offer("2.0")
     site.adopt()
@@ -246,7 +246,7 @@ def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: Site) -> N
     undo.explains("SAFE")
 
 
-def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site: Site) -> None:
+def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site: AgentSite) -> None:
     node = site.add_node()
     for version in ("1.0", "2.0", "3.0"):
         site.offer(version)
@@ -264,7 +264,7 @@ def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site:
     assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
 
 
-def test_soak_failure_rolls_back_to_the_preinstalled_release(site: Site) -> None:
+def test_soak_failure_rolls_back_to_the_preinstalled_release(site: AgentSite) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -278,7 +278,7 @@ def test_soak_failure_rolls_back_to_the_preinstalled_release(site: Site) -> None
     assert node.starts() == ["app 2.0", "app 1.0"]
 
 
-def test_components_update_in_order_and_roll_back_together(site: Site) -> None:
+def test_components_update_in_order_and_roll_back_together(site: AgentSite) -> None:
     node = site.add_node("app", "db")
     site.offer("2.0", bad="")
     site.offer("2.1", "db")
@@ -290,7 +290,7 @@ def test_components_update_in_order_and_roll_back_together(site: Site) -> None:
     assert "app" in rollout.explains("UNSAFE", {node.id: "failed"})[node.id]
 
 
-def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(site: Site) -> None:
+def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(site: AgentSite) -> None:
     # The update stays open until the agent has the command.
     log = f"../../agent-{site.domain}-1.log"
     waiting = f"until {CHECK} || grep -q command_accepted {log}; do sleep 0.1; done"
@@ -305,7 +305,7 @@ def test_a_command_during_a_failing_update_does_not_install_the_bad_version_agai
     assert node.starts() == ["app 2.0", "app 1.0"]
 
 
-def test_already_degraded_component_accepts_a_good_version(site: Site) -> None:
+def test_already_degraded_component_accepts_a_good_version(site: AgentSite) -> None:
     node = site.add_node(check="echo one of three peers is down; exit 75")
     site.offer("2.0")
     site.await_nodes("health = DEGRADED AND version = 1.0", node)
@@ -315,7 +315,7 @@ def test_already_degraded_component_accepts_a_good_version(site: Site) -> None:
     site.await_nodes("health = DEGRADED AND version = 2.0", node)
 
 
-def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> None:
+def test_phase_timeline_and_last_good_state_follow_real_updates(site: AgentSite) -> None:
     node = site.add_node("app", "modem")
     site.offer("2.0")
     site.offer("3.0")
@@ -366,7 +366,7 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: Site) -> N
 # Content and approval.
 
 
-def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> None:
+def test_later_nodes_get_only_the_content_that_the_canary_tested(site: AgentSite) -> None:
     canary, other = site.add_node(), site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -383,7 +383,7 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> 
     assert canary.starts() == other.starts() == ["app 2.0"]
 
 
-def test_node_receives_the_correct_component_content_and_corruption_is_repaired(site: Site) -> None:
+def test_node_receives_the_correct_component_content_and_corruption_is_repaired(site: AgentSite) -> None:
     node = site.add_node("till")
     for component in ("printer", "till", "weighing"):
         site.offer("2.0", component)
@@ -398,7 +398,7 @@ def test_node_receives_the_correct_component_content_and_corruption_is_repaired(
     rollout.reaches("COMPLETED", succeeded=1)
 
 
-def test_approval_covers_only_the_nodes_selected_at_the_time(site: Site) -> None:
+def test_approval_covers_only_the_nodes_selected_at_the_time(site: AgentSite) -> None:
     first, second = site.add_node(), site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -420,9 +420,9 @@ def test_approval_covers_only_the_nodes_selected_at_the_time(site: Site) -> None
 # Archives and packages.
 
 
-def test_unusual_archive_modes_neither_block_updates_nor_grant_privileges(site: Site) -> None:
+def test_unusual_archive_modes_neither_block_updates_nor_grant_privileges(site: AgentSite) -> None:
     without_root = ("unshare", "--map-user=65534", "--map-group=65534") * (os.geteuid() == 0)
-    node = site.add_node(updater=updater_behind(site, "files", *without_root))
+    node = site.add_node(updater=wrap_updater(site, "files", *without_root))
     site.await_reports()
     modes = {"./": 0o700, "lib/": 0o555, "lib/helper": 0o4755, "open": 0o666}
     for major in "234":

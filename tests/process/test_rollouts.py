@@ -28,7 +28,7 @@ ROLLOUT = f"{TOP}/gateway"
 
 
 @dataclass
-class Running:
+class RolloutHarness:
     federation: LocalFederation
     #: The link of the far zone to the top.
     link: LinkProxy
@@ -76,7 +76,7 @@ healthy_s = 0.1
 
 
 @pytest.fixture
-def running(tmp_path: Path) -> Iterator[Running]:
+def harness(tmp_path: Path) -> Iterator[RolloutHarness]:
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
         DomainPlan(NEAR, TOP, log="sqlite"),
@@ -87,7 +87,7 @@ def running(tmp_path: Path) -> Iterator[Running]:
         federation.parent_addresses[federation.plan(FAR).controller] = [link.endpoint]
         with federation:
             federation.start_all()
-            found = Running(federation, link)
+            found = RolloutHarness(federation, link)
             for node, domain in NODES.items():
                 found.start_agent(node, domain)
             top, listing = found.at(TOP), ("get", "nodes", "--subtree")
@@ -96,31 +96,31 @@ def running(tmp_path: Path) -> Iterator[Running]:
 
 
 @pytest.mark.timeout(400)
-def test_rollout_continues_during_partitions_and_stops_on_bad_versions(running: Running) -> None:
-    top = running.at(TOP)
-    running.offer("1.0", "good")
+def test_rollout_continues_during_partitions_and_stops_on_bad_versions(harness: RolloutHarness) -> None:
+    top = harness.at(TOP)
+    harness.offer("1.0", "good")
     waves = ("--wave", f"canary: id = {CANARY}", "--max-unavailable", "4")
     top("create", "policy", ROLLOUT, "--version", "gateway=1.0", "--soak-time", "100ms", *waves)
-    wait_until(lambda: set(running.versions(TOP).values()) == {"1.0"}, "version 1.0 everywhere")
-    wait_until(partial(running.is_in, "COMPLETED"), "the first rollout to be completed")
+    wait_until(lambda: set(harness.versions(TOP).values()) == {"1.0"}, "version 1.0 everywhere")
+    wait_until(partial(harness.is_in, "COMPLETED"), "the first rollout to be completed")
 
-    running.offer("2.0", "bad")
+    harness.offer("2.0", "bad")
     top("set", "policy", ROLLOUT, "--version", "gateway=2.0")
 
     @eventually
     def _() -> None:
-        assert running.is_in("PAUSED")
-        assert "1 of 1 node failed" in running.shown()["reason"]
-        assert set(running.versions(TOP).values()) == {"1.0"}
+        assert harness.is_in("PAUSED")
+        assert "1 of 1 node failed" in harness.shown()["reason"]
+        assert set(harness.versions(TOP).values()) == {"1.0"}
 
-    running.offer("3.0", "good")
+    harness.offer("3.0", "good")
     top("set", "policy", ROLLOUT, "--version", "gateway=3.0")
     far = [node for node, domain in NODES.items() if domain == FAR]
-    wait_until(lambda: "3.0" in map(running.versions(FAR).get, far), "the first node far away")
-    running.link.cut()
-    wait_until(lambda: set(running.versions(FAR).values()) == {"3.0"}, "the others far away")
-    running.start_agent(LATE, NEAR)
-    wait_until(lambda: running.versions(NEAR).get(LATE) == "3.0", "the late node")
-    running.link.heal()
-    wait_until(lambda: set(running.versions(TOP).values()) == {"3.0"}, "version 3.0 everywhere")
-    wait_until(partial(running.is_in, "COMPLETED"), "the end of the rollout")
+    wait_until(lambda: "3.0" in map(harness.versions(FAR).get, far), "the first node far away")
+    harness.link.cut()
+    wait_until(lambda: set(harness.versions(FAR).values()) == {"3.0"}, "the others far away")
+    harness.start_agent(LATE, NEAR)
+    wait_until(lambda: harness.versions(NEAR).get(LATE) == "3.0", "the late node")
+    harness.link.heal()
+    wait_until(lambda: set(harness.versions(TOP).values()) == {"3.0"}, "version 3.0 everywhere")
+    wait_until(partial(harness.is_in, "COMPLETED"), "the end of the rollout")

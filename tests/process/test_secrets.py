@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from tests.process.ctl import Ctl, run_controller
-from tests.process.secret_search import files_with, shows
+from tests.process.secret_search import files_leaking, leaks
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import eventually
@@ -61,7 +61,7 @@ start_timeout_s = 2
         ctl("command", "collect-logs", "gw", "--wait")
         archive = searched / "logs.tar.gz"
         eventually(lambda: ctl("get", "blob", "gw", "--name", "logs", "--out", str(archive)))
-        assert shows(archive.read_bytes(), "AUTH [secret], previously [secret]")
+        assert leaks(archive.read_bytes(), "AUTH [secret], previously [secret]")
 
         ctl("backup", "create", "--out", str(searched / "backup.tar"))
         run_controller("support-bundle", f"--config={federation.config_path(ROOT)}", f"--out={searched}/support.tar.gz")
@@ -71,7 +71,7 @@ start_timeout_s = 2
         @eventually
         def _() -> None:
             readers = {"gateway/config.json", "agent-gw/components/gateway/config.json"}
-            assert files_with(searched, CURRENT) == files_with(searched, OWN) == readers
-            assert files_with(searched, OLD) == files_with(searched, WRONG) == set()
+            assert files_leaking(searched, CURRENT) == files_leaking(searched, OWN) == readers
+            assert files_leaking(searched, OLD) == files_leaking(searched, WRONG) == set()
 
-        assert "backup.tar" in files_with(searched, PUBLIC)
+        assert "backup.tar" in files_leaking(searched, PUBLIC)

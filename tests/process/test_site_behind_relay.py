@@ -31,7 +31,7 @@ DAY = timedelta(days=1)
 
 
 @dataclass
-class Site:
+class RelayedSite:
     """`listeners` are the enrollment listeners of the standby and the leader, behind the uplink."""
 
     federation: LocalFederation
@@ -71,7 +71,7 @@ with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
 
 
 @pytest.fixture
-def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RelayedSite]:
     setup = getattr(request, "param", Setup.JOIN)
     plan = DomainPlan(ZONE, kind="global", level="global", replicas=2)
     federation = LocalFederation(tmp_path, [plan], setup=setup, enrolling=[ZONE])
@@ -88,12 +88,12 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
         )
         operator = federation.certificates.leaf(ZONE, Kind.USER, "operator")
         ctl = Ctl(federation.address(ZONE, leader), SOUVERIX_TLS=str(operator))
-        yield Site(federation, ctl, uplink, listeners, free_port())
+        yield RelayedSite(federation, ctl, uplink, listeners, free_port())
 
 
 @with_old_ca
 def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_machine(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: RelayedSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(forked_programs.CONSTANTS, "souverix.node.link.renewing.INITIAL_PAUSE_S", 0.3)
     links = (site.uplink, *site.listeners)
@@ -120,7 +120,7 @@ def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_mac
     site.wait_until_live("edge-2")
 
 
-def test_relay_restart_during_a_download_does_not_fail_the_update(site: Site, tmp_path: Path) -> None:
+def test_relay_restart_during_a_download_does_not_fail_the_update(site: RelayedSite, tmp_path: Path) -> None:
     content, release = os.urandom(2_000_000), tmp_path / "release.tar"
     with tarfile.open(release, "w") as archive:
         member = tarfile.TarInfo("program")

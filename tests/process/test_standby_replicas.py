@@ -16,7 +16,7 @@ from souverix.formats.bundle.root_chain import read_genesis
 from souverix.trust.keys import read_signing_key
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
 from tests.process.ctl import Ctl
-from tools.lab.clients import reason_of
+from tools.lab.clients import error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S
@@ -38,7 +38,7 @@ def test_a_standby_refers_requests_for_link_status_to_the_leader(federation: Loc
     with federation.clients("global", 2) as standby, pytest.raises(grpc.RpcError) as rejection:
         standby.stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=DEADLINE_S)
 
-    assert reason_of(rejection.value) == "NOT_LEADER"
+    assert error_reason(rejection.value) == "NOT_LEADER"
 
 
 def test_the_leader_lists_the_controllers_when_a_standby_is_asked(federation: LocalFederation) -> None:

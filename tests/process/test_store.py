@@ -60,7 +60,7 @@ def holds(store: Path, subjects: int) -> bool:
         return bool(count >= subjects)
 
 
-def told(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
+def find_log_lines(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
     """The lines of a log message, of all starts."""
     lines = federation.processes[f"{DOMAIN}/r1"].log_path.read_text().splitlines()
     said = [json.loads(line) for line in lines if line.startswith("{")]
@@ -85,7 +85,7 @@ def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFed
     federation.processes[f"{DOMAIN}/r1"].stop()
     federation.start_controller(DOMAIN)
     federation.wait_for_leader(DOMAIN)
-    last = told(federation, "opened the state store")[-1]
+    last = find_log_lines(federation, "opened the state store")[-1]
     assert last["rebuild_reason"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE
     with federation.clients(DOMAIN) as client:
@@ -94,5 +94,5 @@ def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFed
         reply = client.stub.ListNodes(everywhere, timeout=DEADLINE_S)
         assert reply.total_size == NODES_A_LIFE
         assert reply.read_model.pending_node_count == 0
-    restored = told(federation, "loaded cached node summaries")[-1]
+    restored = find_log_lines(federation, "loaded cached node summaries")[-1]
     assert (restored["rows"], restored["pending"]) == (KILLS * NODES_A_LIFE, 0)

@@ -28,7 +28,7 @@ ROOT, ZONE, NODE = "region-a", "edge-zone-a1", "n1"
 
 
 @dataclass
-class Told:
+class TelemetryHarness:
     """A region, a zone behind a link, a node of the zone, and where all of them tell."""
 
     federation: LocalFederation
@@ -53,7 +53,7 @@ class Told:
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TelemetryHarness]:
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
     federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
     port = free_port()
@@ -67,7 +67,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Told]:
                 )
             federation.start_all()
             federation.start_agent(ZONE, NODE, *_agent_options(federation, receiver))
-            told = Told(federation, link, receiver, port)
+            told = TelemetryHarness(federation, link, receiver, port)
             wait_until(lambda: NODE in _nodes(told), f"{NODE} known to {ROOT}")
             yield told
 
@@ -78,8 +78,8 @@ def _agent_options(federation: LocalFederation, receiver: OtlpReceiver) -> list[
     return ["--config", str(path), "--otlp-endpoint", f"http://{receiver.address}"]
 
 
-def _nodes(told: Told) -> set[str]:
-    nodes = json.loads(told.ctl("get", "nodes", "--domain", ZONE, "--filter", "mode = LIVE")[0]).get("nodes", [])
+def _nodes(harness: TelemetryHarness) -> set[str]:
+    nodes = json.loads(harness.ctl("get", "nodes", "--domain", ZONE, "--filter", "mode = LIVE")[0]).get("nodes", [])
     return {node["id"] for node in nodes}
 
 
@@ -103,11 +103,11 @@ WAY = {ISSUE, "write.commit", "write.decide", "log.append"}
 WAY_BACK = {"command.send", "command.run", "command.answer", "command.outcome"}
 
 
-def test_command_has_a_single_trace_from_cli_to_node_and_back(told: Told) -> None:
+def test_command_has_a_single_trace_from_cli_to_node_and_back(harness: TelemetryHarness) -> None:
     run = "souverixctl command ping"
-    endpoint = f"http://{told.receiver.address}"
-    _, trace_id = told.ctl("command", "ping", NODE, "--wait", "--otlp-endpoint", endpoint)
-    spans = told.wait_for_spans(trace_id, {run} | WAY | WAY_BACK)
+    endpoint = f"http://{harness.receiver.address}"
+    _, trace_id = harness.ctl("command", "ping", NODE, "--wait", "--otlp-endpoint", endpoint)
+    spans = harness.wait_for_spans(trace_id, {run} | WAY | WAY_BACK)
     services = {(each.name, each.service, each.instance) for each in spans}
     assert (ISSUE, "souverix-controller", f"{ROOT}-control/r1") in services
     assert ("command.send", "souverix-controller", f"{ZONE}-control/r1") in services
@@ -121,13 +121,13 @@ def test_command_has_a_single_trace_from_cli_to_node_and_back(told: Told) -> Non
     assert [each.parent_id for each in spans if each.service == "souverixctl"] == [""]
 
 
-def test_command_issued_during_a_partition_has_a_single_trace(told: Told) -> None:
-    told.link.cut()
-    issued, trace_id = told.ctl("command", "ping", NODE, "--ttl", "10m")
-    told.wait_for_spans(trace_id, WAY)
-    assert not {each.name for each in told.receiver.spans(trace_id)} & WAY_BACK
-    told.link.heal()
-    spans = told.wait_for_spans(trace_id, WAY_BACK)
+def test_command_issued_during_a_partition_has_a_single_trace(harness: TelemetryHarness) -> None:
+    harness.link.cut()
+    issued, trace_id = harness.ctl("command", "ping", NODE, "--ttl", "10m")
+    harness.wait_for_spans(trace_id, WAY)
+    assert not {each.name for each in harness.receiver.spans(trace_id)} & WAY_BACK
+    harness.link.heal()
+    spans = harness.wait_for_spans(trace_id, WAY_BACK)
     assert _below(spans, "command.answer")(ISSUE)
     command_id = json.loads(issued)["command"]["id"]
     way_back = [each for each in spans if each.name in WAY_BACK]
@@ -137,34 +137,34 @@ def test_command_issued_during_a_partition_has_a_single_trace(told: Told) -> Non
     assert (names.count("command.run"), names.count("command.outcome")) == (1, 1)
 
 
-def test_forwarded_write_has_a_single_trace(told: Told) -> None:
+def test_forwarded_write_has_a_single_trace(harness: TelemetryHarness) -> None:
     def attempt() -> str:
         name = f"t{time.monotonic_ns()}"
-        return told.ctl("create", "policy", f"{ZONE}/{name}", "--policy-version", "v1")[1]
+        return harness.ctl("create", "policy", f"{ZONE}/{name}", "--policy-version", "v1")[1]
 
-    spans = told.wait_for_spans(attempt(), {"write.forward", "sync.forward", "log.append"})
+    spans = harness.wait_for_spans(attempt(), {"write.forward", "sync.forward", "log.append"})
     (served,) = [each for each in spans if each.name == "sync.forward"]
     assert served.instance == f"{ZONE}-control/r1"
     assert _below(spans, "sync.forward")("write.forward")
 
 
-def test_sync_session_traces_its_phases_and_received_data(told: Told) -> None:
+def test_sync_session_traces_its_phases_and_received_data(harness: TelemetryHarness) -> None:
     def told_names() -> set[str]:
-        return {each.name for each in told.receiver.spans()}
+        return {each.name for each in harness.receiver.spans()}
 
     wait_until(lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= told_names(), "spans of a sync session")
 
 
-def test_log_lines_include_the_trace_id(told: Told) -> None:
-    log = Path(told.federation.processes[f"agent/{NODE}"].log_path)
-    _, trace_id = told.ctl("command", "refresh-inventory", NODE, "--wait")
-    told.wait_for_spans(trace_id, {"command.run"})
+def test_log_lines_include_the_trace_id(harness: TelemetryHarness) -> None:
+    log = Path(harness.federation.processes[f"agent/{NODE}"].log_path)
+    _, trace_id = harness.ctl("command", "refresh-inventory", NODE, "--wait")
+    harness.wait_for_spans(trace_id, {"command.run"})
     lines = [each for each in log.read_text().splitlines() if f"trace_id={trace_id}" in each]
     assert lines
     assert all("span_id=" in each for each in lines)
 
 
-def test_metrics_reach_the_receiver(told: Told) -> None:
+def test_metrics_reach_the_receiver(harness: TelemetryHarness) -> None:
     # Nobody is refused here, nothing fails, and there are no other receivers.
     # There are no backups, no feeds, and no periodic or manual links.
     absent = {
@@ -179,16 +179,16 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.SYNC_NEXT.name,
         catalogue.RECONCILE_ERRORS.name,
     }
-    told.ctl("create", "policy", f"{ROOT}/gateway", "--config", "app:port=1", "--wave", "10%")
+    harness.ctl("create", "policy", f"{ROOT}/gateway", "--config", "app:port=1", "--wave", "10%")
     expected = {metric.name for metric in catalogue.METRICS} - absent
-    wait_until(lambda: expected <= told.receiver.metrics("souverix-controller"), f"all of {sorted(expected)}")
+    wait_until(lambda: expected <= harness.receiver.metrics("souverix-controller"), f"all of {sorted(expected)}")
     of_agent = {metric.name for metric in agent_telemetry.AGENT_METRICS}
-    wait_until(lambda: of_agent <= told.receiver.metrics("souverix-node"), "metrics of the agent")
+    wait_until(lambda: of_agent <= harness.receiver.metrics("souverix-node"), "metrics of the agent")
 
 
-def test_prometheus_can_scrape(told: Told) -> None:
+def test_prometheus_can_scrape(harness: TelemetryHarness) -> None:
     def samples() -> dict[str, list[tuple[dict[str, str], float]]]:
-        url = f"http://127.0.0.1:{told.prometheus_port}/metrics"
+        url = f"http://127.0.0.1:{harness.prometheus_port}/metrics"
         with urllib.request.urlopen(url, timeout=DEADLINE_S) as page:
             text = page.read().decode()
         found: dict[str, list[tuple[dict[str, str], float]]] = {}
@@ -217,7 +217,7 @@ def test_prometheus_can_scrape(told: Told) -> None:
     assert not any(NODE in labels.values() for held in seen.values() for labels, _ in held)
 
 
-def test_relay_exports_forwarding_and_buffering_metrics(told: Told) -> None:
+def test_relay_exports_forwarding_and_buffering_metrics(harness: TelemetryHarness) -> None:
     expected = {m.name for m in (*agent_telemetry.AGENT_METRICS, *agent_telemetry.RELAY_METRICS)}
-    told.federation.start_relay(ZONE, "relay-1", *_agent_options(told.federation, told.receiver))
-    wait_until(lambda: expected <= told.receiver.metrics("souverix-relay"), f"all of {sorted(expected)}")
+    harness.federation.start_relay(ZONE, "relay-1", *_agent_options(harness.federation, harness.receiver))
+    wait_until(lambda: expected <= harness.receiver.metrics("souverix-relay"), f"all of {sorted(expected)}")

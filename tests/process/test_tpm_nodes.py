@@ -26,7 +26,7 @@ from souverix.v1 import lifecycle_pb2, node_pb2
 from tests.process.ctl import Ctl
 from tests.support.processes import forked_programs
 from tests.support.processes.forked_programs import CONSTANTS
-from tests.unit.tpm.certificate_shapes import EK, Certified
+from tests.unit.tpm.certificate_shapes import EK, CertifiedKey
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -168,13 +168,13 @@ def silent(tpm: Swtpm) -> Iterator[socket.socket]:
     """Puts a socket that answers nothing in the place of a TPM."""
     tpm.stop()
     tpm.path.unlink()
-    with listening(tpm.path) as listener:
+    with unix_listener(tpm.path) as listener:
         yield listener
     tpm.start()
 
 
 @contextlib.contextmanager
-def listening(path: Path) -> Iterator[socket.socket]:
+def unix_listener(path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
         listener.listen()
@@ -221,7 +221,7 @@ def test_enrollment_survives_power_loss_after_any_operation(machine: Machine, ne
     device = tpm.path.with_name("counted")
     command = machine.command("join", "--no-start", *machine.line(device))
     for operations in range(1, 30):
-        with listening(device) as listener:
+        with unix_listener(device) as listener:
             program = machine.federation.start_program(machine.name, command)
             is_cut = all(carry_operation(listener, tpm, program) for _ in range(operations))
             program.kill()
@@ -372,10 +372,10 @@ def test_intermediates_are_read_from_the_tpm(
     ctl: Ctl, machine: Machine, new_tpm: NewTpm, tmp_path: Path, stored_count: int, origin: str
 ) -> None:
     """Intel stores three concatenated CA certificates from NV index 0x01c00100 on (tpm2-tss issue 2934)."""
-    cas = [Certified("root")]
+    cas = [CertifiedKey("root")]
     for name in ("ROM", "Kernel", "PTT"):
-        cas.insert(0, Certified(name, cas[0]))
-    tpm = new_tpm(SimpleNamespace(certify=lambda key: Certified("tpm", cas[0], EK, public_key=key).der))
+        cas.insert(0, CertifiedKey(name, cas[0]))
+    tpm = new_tpm(SimpleNamespace(certify=lambda key: CertifiedKey("tpm", cas[0], EK, public_key=key).der))
     chain = b"".join(ca.der for ca in cas[:stored_count])
     tpm.store(0x01C00100, chain[:500])
     tpm.store(0x01C00101, chain[500:])

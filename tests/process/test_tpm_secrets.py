@@ -15,7 +15,7 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.identity import Kind
 from tests.process.ctl import Ctl
-from tests.process.secret_search import files_with
+from tests.process.secret_search import files_leaking
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.swtpm import Swtpm
@@ -86,7 +86,7 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         file_key = key()
         ctl("set", "desired-state", NODE, *secret("host:a", "earlier"))
         arrives(document, "earlier")
-        assert files_with(disk, SECRET)
+        assert files_leaking(disk, SECRET)
 
         enroll_by_tpm(lab, ZONE, NODE, tpm)
         wait_until(lambda: key() not in ("", file_key), "the key is that of the TPM", 180)
@@ -100,7 +100,7 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         directory, output = (app / "validated-on").read_text().splitlines()
         assert Path(directory).is_relative_to(tmpfs)
         assert output.startswith("/memfd:")
-        assert not files_with(disk, SECRET)
+        assert not files_leaking(disk, SECRET)
         assert not (state / "secrets.key").exists()
         switch_off()
 
@@ -123,4 +123,4 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         wait_until(lambda: "secrets were lost" in twin(), "the loss is reported")
         ctl("set", "desired-state", NODE, *secret("host:a", "again"), *secret("host:b", "again"))
         arrives(document, "again")
-    assert not files_with(disk, SECRET)
+    assert not files_leaking(disk, SECRET)

@@ -25,12 +25,23 @@ from souverix.client.errors import ClientError
 from souverix.payloads.limited_link import read_usage
 from souverix.v1 import audit_pb2
 from souverix.v1.tunnel_pb2 import ReadLogsRequest
-from tests.process.ctl import Ctl, Printed
+from tests.process.ctl import Ctl, CtlOutput
 from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.processes import free_port
-from tools.lab.tunnels import REGION, RELAY, ROOT, TREE, ZONE, allow, client_of, command_of, start_node, wait_for_node
+from tools.lab.tunnels import (
+    REGION,
+    RELAY,
+    ROOT,
+    TREE,
+    ZONE,
+    ctl_command,
+    grant_tunnel_roles,
+    start_node,
+    user_client,
+    wait_for_node,
+)
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 MIB = 1024 * 1024
@@ -45,13 +56,13 @@ class Echo(socketserver.BaseRequestHandler):
 
 
 @dataclass
-class Site:
+class TunnelSite:
     federation: LocalFederation
     settings: dict[str, Any]
     log: Path
 
-    def ctl(self, line: str, code: int = 0, user: str = "alice", **where: str) -> Printed:
-        return Ctl("")(*command_of(self.federation, user, **where)[4:], *line.split(), code=code)
+    def ctl(self, line: str, code: int = 0, user: str = "alice", **where: str) -> CtlOutput:
+        return Ctl("")(*ctl_command(self.federation, user, **where)[4:], *line.split(), code=code)
 
     def admin(self, line: str, at: str = ZONE) -> None:
         self.ctl(line, user="operator", at=at)
@@ -62,7 +73,7 @@ class Site:
 
     @contextmanager
     def running(self, line: str, user: str = "alice") -> Iterator[Any]:
-        command = [*command_of(self.federation, user), *line.split()]
+        command = [*ctl_command(self.federation, user), *line.split()]
         program = forked_programs.start_process(self.federation.directory, os.urandom(4).hex(), command)
         try:
             yield program
@@ -86,7 +97,7 @@ class Site:
         first = ReadLogsRequest(node=node, logs={"component": "app", "follow": True})
         requests = [first, *(ReadLogsRequest(frame=each) for each in frames)]
         done: Any = threading.Event()
-        with client_of(self.federation, user=user) as client:
+        with user_client(self.federation, user=user) as client:
             try:
                 # A call ends when nothing refers to it.
                 replies = client.stream(lambda: chain(requests, iter(done.wait, True)))
@@ -96,7 +107,7 @@ class Site:
 
     def ends(self, at: str, user: str) -> list[audit_pb2.AuditRecord]:
         request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, principal=f"user:{user}", reason="TUNNEL_CLOSED")
-        with client_of(self.federation, at) as client:
+        with user_client(self.federation, at) as client:
             return [each.record for each in client.call(request).entries if each.controller.startswith(at)]
 
 
@@ -112,7 +123,7 @@ def assert_is_reset(connection: socket.socket) -> None:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TunnelSite]:
     directory = tmp_path_factory.mktemp("tunnels")
     with (
         socketserver.ThreadingTCPServer(("127.0.0.1", 0), Echo) as echo,
@@ -125,11 +136,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             "tunnels.logs.app": str(directory / "app.log"),
             "tunnels.logs.gone": str(directory / "gone.log"),
         }
-        made = Site(federation, settings, directory / "app.log")
+        made = TunnelSite(federation, settings, directory / "app.log")
         made.log.touch()
         federation.start_all()
         federation.start_relay(ZONE, RELAY)
-        allow(federation, "alice")
+        grant_tunnel_roles(federation, "alice")
         made.add("n1")
         threading.Thread(target=echo.serve_forever).start()
         yield made
@@ -138,7 +149,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             assert "Traceback" not in each.log_path.read_text(), each.log_path
 
 
-def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path) -> None:
+def test_ssh_from_global_reaches_sshd_behind_a_relay(site: TunnelSite, tmp_path: Path) -> None:
     key, known = tmp_path / "key", tmp_path / "known_hosts"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     known.write_text(f"n1 {key.with_suffix('.pub').read_text()}")
@@ -148,7 +159,7 @@ def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path)
         -oListenAddress=127.0.0.1:{site.settings["tunnels.ports.ssh"]}
         -oPidFile=none -oAuthenticationMethods=publickey"""
     sshd = site.federation.start_program("sshd", server.split())
-    proxy = shlex.join([*command_of(site.federation, "alice"), "port-forward", "%h", "ssh", "--stdio"])
+    proxy = shlex.join([*ctl_command(site.federation, "alice"), "port-forward", "%h", "ssh", "--stdio"])
     client = f"ssh -F /dev/null -i {key} -oBatchMode=yes -oUserKnownHostsFile={known} -l {getpass.getuser()}"
     content = os.urandom(3 * MIB)
     try:
@@ -166,9 +177,9 @@ def test_ssh_from_global_reaches_sshd_behind_a_relay(site: Site, tmp_path: Path)
             assert ends[0].message.endswith(": complete")
 
 
-def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) -> None:
+def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: TunnelSite) -> None:
     content = b"not for the log " * (MIB // 3)
-    command = [*command_of(site.federation, "alice"), "port-forward", "n1", "echo", "--stdio", "--reason=ticket 7"]
+    command = [*ctl_command(site.federation, "alice"), "port-forward", "n1", "echo", "--stdio", "--reason=ticket 7"]
     done = subprocess.run(command, input=content, capture_output=True, timeout=60, check=False)
     assert (done.returncode, done.stdout == content + b"bye", done.stderr) == (0, True, b"")
 
@@ -185,7 +196,7 @@ def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) ->
 
 
 @pytest.mark.parametrize("at", [ROOT, REGION, ZONE])
-def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, at: str) -> None:
+def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: TunnelSite, at: str) -> None:
     site.log.write_bytes("old\nschön\tand\n\x1b[2J\r\x9b".encode() + b"\xff\n")
     assert site.ctl("logs n1 app --tail 2", at=at).out == "schön\tand\n\\x1b[2J\\r\\x9b\\xff\n"
 
@@ -202,19 +213,19 @@ def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, 
         ("logs nobody", "DENIED", "not allowed to view it"),
     ],
 )
-def test_rejection_includes_its_reason(site: Site, line: str, code: str, cause: str) -> None:
+def test_rejection_includes_its_reason(site: TunnelSite, line: str, code: str, cause: str) -> None:
     wait_for_node(site.federation, RELAY)
     assert cause in site.ctl(line, ExitCode[code]).err
 
 
-def test_tunnel_roles_are_independent_of_all_other_roles(site: Site) -> None:
+def test_tunnel_roles_are_independent_of_all_other_roles(site: TunnelSite) -> None:
     assert "log-reader" in site.ctl("logs n1 app", ExitCode.DENIED, "operator").err
     assert "port-forwarder" in site.ctl("port-forward n1 echo", ExitCode.DENIED, "operator").err
     site.ctl("get node n1", ExitCode.DENIED)
 
 
-def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: Site) -> None:
-    allow(site.federation, "bob")
+def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: TunnelSite) -> None:
+    grant_tunnel_roles(site.federation, "bob")
     site.log.write_text("first\n")
     with site.running("logs n1 app -f", "bob") as follower, site.echo("n1", "bob") as (connection, forwarder):
         wait_for_text(follower, "first")
@@ -230,8 +241,8 @@ def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: Site) -> 
     wait_until(lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode, "the reader's end")
 
 
-def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: Site) -> None:
-    allow(site.federation, "dave")
+def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: TunnelSite) -> None:
+    grant_tunnel_roles(site.federation, "dave")
     with ExitStack() as tunnels:
         for _ in range(MAX_TUNNELS_PER_CALLER_AND_NODE):
             next(tunnels.enter_context(site.following("n1", "dave")))
@@ -245,7 +256,7 @@ def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: Site) -> None:
     site.ctl("logs n1 app", user="dave")
 
 
-def test_data_policy_closes_tunnels_that_leave_the_domain(site: Site) -> None:
+def test_data_policy_closes_tunnels_that_leave_the_domain(site: TunnelSite) -> None:
     with site.echo("n1") as (connection, _):
         site.admin(f"set domain {ZONE} --restrict-data observations")
         assert_is_reset(connection)
@@ -254,7 +265,7 @@ def test_data_policy_closes_tunnels_that_leave_the_domain(site: Site) -> None:
     site.admin(f"set domain {ZONE} --restrict-data none --wait-durable {ROOT}")
 
 
-def test_quarantine_blocks_port_forwarding_but_allows_logs(site: Site) -> None:
+def test_quarantine_blocks_port_forwarding_but_allows_logs(site: TunnelSite) -> None:
     site.add("suspect")
     with site.echo("suspect") as (connection, _):
         site.admin("set lifecycle suspect quarantine --reason seal --exit-condition checked")
@@ -263,7 +274,7 @@ def test_quarantine_blocks_port_forwarding_but_allows_logs(site: Site) -> None:
     site.ctl("logs suspect app")
 
 
-def test_tunnel_closes_when_its_node_is_revoked(site: Site) -> None:
+def test_tunnel_closes_when_its_node_is_revoked(site: TunnelSite) -> None:
     site.add("stolen")
     with site.echo("stolen") as (connection, _forwarder):
         site.admin(f"pki revoke node:stolen --domain {ZONE} --reason stolen")
@@ -276,7 +287,7 @@ def test_tunnel_closes_when_its_node_is_revoked(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("same_day")
-def test_tunnel_counts_against_the_daily_quota(site: Site) -> None:
+def test_tunnel_counts_against_the_daily_quota(site: TunnelSite) -> None:
     site.add("metered", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     site.log.write_text("a line of the log\n" * 100_000)
     printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
@@ -290,7 +301,7 @@ def test_tunnel_counts_against_the_daily_quota(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("same_day")
-def test_empty_frames_count_against_the_quota(site: Site) -> None:
+def test_empty_frames_count_against_the_quota(site: TunnelSite) -> None:
     site.add("padded", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     padding, not_granted = [{"end": {"message": "x" * 100_000}}] * 3, {"data": bytes(MIB // 2)}
     with (
@@ -300,8 +311,8 @@ def test_empty_frames_count_against_the_quota(site: Site) -> None:
         list(replies)
 
 
-def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: Site) -> None:
-    allow(site.federation, "carol")
+def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: TunnelSite) -> None:
+    grant_tunnel_roles(site.federation, "carol")
     site.log.write_text("a line of the log\n" * 1_000_000)
     grant = {"grant": {"total_bytes": 2**60, "chunk_bytes": MIB}}
     with site.following("n1", "carol", grant) as replies:
@@ -312,7 +323,7 @@ def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: Site) 
 
 
 @pytest.mark.usefixtures("same_day")
-def test_large_log_does_not_fill_the_queue_on_a_slow_link(site: Site) -> None:
+def test_large_log_does_not_fill_the_queue_on_a_slow_link(site: TunnelSite) -> None:
     bytes_per_s = 50_000
     site.log.write_text("a line of the log\n" * 500_000)
     with LinkProxy(site.federation.address(ZONE)) as link:
@@ -327,7 +338,7 @@ def test_large_log_does_not_fill_the_queue_on_a_slow_link(site: Site) -> None:
     assert sent_bytes - reader.log_path.stat().st_size < 10 * bytes_per_s
 
 
-def test_intermediate_crash_returns_an_error_that_identifies_the_hop(site: Site) -> None:
+def test_intermediate_crash_returns_an_error_that_identifies_the_hop(site: TunnelSite) -> None:
     with site.echo("n1") as (connection, forwarder):
         site.federation.processes[f"{ZONE}/r1"].kill()
         assert_is_reset(connection)

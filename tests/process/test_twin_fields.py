@@ -15,8 +15,8 @@ from souverix.trust.evidence.release_statements import sign_envelope
 from souverix.v1 import node_pb2
 from tests.process.ctl import Ctl
 from tests.support.builders.archives import tar_of
-from tests.support.builders.signers import Signer, pins
-from tests.unit.controller.features.supply.signers import provenance
+from tests.support.builders.signers import Signer, pins_text
+from tests.unit.controller.features.supply.signers import slsa_provenance
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
@@ -147,7 +147,7 @@ def expand_fields(names: Iterable[str], declared: set[str]) -> set[str]:
 
 
 @dataclass
-class Life:
+class TwinObserver:
     """A node behind a relay in a zone, and the fields that its twin has had."""
 
     federation: LocalFederation
@@ -192,7 +192,7 @@ class Life:
         manifest = f'component = "{component}"\nupdater = "files"\n[files.site]\ntemplate = "t"\n'
         payload = tar_of({"souverix.toml": manifest, "t": "{{ labels.site }}", "v": str(version)})
         digest = sha256_digest(payload)
-        built = provenance(digest.removeprefix("sha256:"))
+        built = slsa_provenance(digest.removeprefix("sha256:"))
         library = {"type": "library", "name": "logger", "purl": "pkg:maven/org/logger@2.14.1"}
         parts = [
             ("payload", payload),
@@ -210,14 +210,14 @@ class Life:
 
 
 @pytest.fixture
-def life(tmp_path: Path) -> Iterator[Life]:
+def life(tmp_path: Path) -> Iterator[TwinObserver]:
     with linked_zone(tmp_path, TOP, ZONE, "connectivity.autonomous_after_s = 1.0") as (link, lab):
         lab.start_relay(ZONE, RELAY, "--report-interval", "1", "--max-report-age", "1")
         with lab.clients(TOP) as top, lab.clients(ZONE) as zone:
-            yield Life(lab, {TOP: top, ZONE: zone}, link)
+            yield TwinObserver(lab, {TOP: top, ZONE: zone}, link)
 
 
-def enroll(life: Life) -> None:
+def enroll(life: TwinObserver) -> None:
     for name, text in HOST.items():
         life.file(name, text)
     updater = life.file("updater", UPDATER)
@@ -234,7 +234,7 @@ def enroll(life: Life) -> None:
             f"config_directory = '{host / name}/config'\n"
         )
     life.file("node.toml", settings)
-    life.file("node.pins.toml", pins(BUILD.pinned("*"), require_statement=["*"]))
+    life.file("node.pins.toml", pins_text(BUILD.pinned("*"), require_statement=["*"]))
     life.ctl(f"set attestation-policy {ZONE} --pin os.release --on-failure attention")
     life.ctl(f"create node {NODE} -f {life.file('spec', SPEC)}")
     life.start_agent()
@@ -242,7 +242,7 @@ def enroll(life: Life) -> None:
     life.shows("RelayState.nodes", node=RELAY)
 
 
-def drift(life: Life) -> None:
+def drift(life: TwinObserver) -> None:
     uses = ["SIGNER_USE_PROVENANCE", "SIGNER_USE_PAYLOAD"]
     signers = {"signers": [{"name": "build", "public_key_pem": BUILD.public_pem, "uses": uses}]}
     life.ctl(f"set supply-policy {ZONE} -f {life.file('spec', signers)}")
@@ -259,7 +259,7 @@ def drift(life: Life) -> None:
     life.shows("VersionDrift.actual Firmware.provenance")
 
 
-def update(life: Life) -> None:
+def update(life: TwinObserver) -> None:
     life.ctl(f"set domain {ZONE} --no-observe-only")
     life.ctl(f"command apply-desired {NODE} --wait")
     life.shows("ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report")
@@ -268,7 +268,7 @@ def update(life: Life) -> None:
     wait_until(lambda: " AFFECTED " in life.ctl("get affected-nodes logger <2.17", TOP), "the SBOM")
 
 
-def drift_again(life: Life) -> None:
+def drift_again(life: TwinObserver) -> None:
     policy = {
         "version": "v2",
         "components": {
@@ -293,7 +293,7 @@ def drift_again(life: Life) -> None:
     life.shows("HeldBackVersion.component")
 
 
-def roll_out(life: Life) -> None:
+def roll_out(life: TwinObserver) -> None:
     shop = {"target_version": "2", "updater": "files", "configuration": {"level": 1}}
     policy = {"strategy": {"soak_time": "0.2s"}, "components": {"shop": shop}, "tags": ["lab"]}
     # Only enforced policies also apply to a node that names its policy.
@@ -304,7 +304,7 @@ def roll_out(life: Life) -> None:
     life.shows("ComponentState.is_application ComponentUpdate.soak_start_time")
 
 
-def go_wrong(life: Life) -> None:
+def go_wrong(life: TwinObserver) -> None:
     life.publish("app", KINDS["app"], 3, is_stated=False)
     life.ctl(f"set desired-state {NODE} --replace --version app=3")
     life.shows("NodeVerification.rejected ComponentUpdate.reason")
@@ -319,7 +319,7 @@ def go_wrong(life: Life) -> None:
     life.federation.processes.pop("agent/clone").stop()
 
 
-def be_cut_off(life: Life) -> None:
+def be_cut_off(life: TwinObserver) -> None:
     life.shows("LinkQuality.rtt")  # The disconnect records it only if it has been measured.
     life.ctl(f"set domain {ZONE} --restrict-data blobs")
     life.shows("Node.restricted_data", at=TOP)
@@ -339,7 +339,7 @@ def be_cut_off(life: Life) -> None:
     life.shows("Connectivity.return_eta")  # Only after the visit.
 
 
-def leave(life: Life) -> None:
+def leave(life: TwinObserver) -> None:
     for transition in (
         "enter-maintenance --duration 1h",
         "replace-hardware --hardware-serial SN-4712 --override-attestation",
@@ -351,7 +351,7 @@ def leave(life: Life) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_every_twin_field_is_populated_or_explicitly_exempt(life: Life) -> None:
+def test_every_twin_field_is_populated_or_explicitly_exempt(life: TwinObserver) -> None:
     for step in (enroll, drift, update, drift_again, roll_out, go_wrong, be_cut_off, leave):
         step(life)
     declared = set(declared_in(node_pb2.Node.DESCRIPTOR))

@@ -19,7 +19,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, audit_pb2, options_pb2, policy_pb2
 from tests.process.ctl import Ctl
 from tests.support.fakes.tokens import AUDIENCE, ISSUER, Provider
-from tools.lab.clients import Clients, reason_of
+from tools.lab.clients import Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
@@ -36,7 +36,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 @dataclass
-class Peopled:
+class OidcFederation:
     """The running federation, its provider of tokens, and clients that show no certificate."""
 
     federation: LocalFederation
@@ -65,14 +65,14 @@ def as_person(token: str) -> Metadata:
     return (("authorization", f"Bearer {token}"),)
 
 
-def refused(call: Callable[[], Any]) -> grpc.RpcError:
+def expect_rpc_error(call: Callable[[], Any]) -> grpc.RpcError:
     with pytest.raises(grpc.RpcError) as refusal:
         call()
     return refusal.value
 
 
 @pytest.fixture(scope="module")
-def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OidcFederation]:
     directory = tmp_path_factory.mktemp("federation")
     provider = Provider()
     keys = provider.write(directory / "jwks.json")
@@ -90,7 +90,7 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
         federation.start_all()
         roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / ROOTS_FILE
         nobody = ClientTls(roots.read_bytes(), None)
-        yield Peopled(
+        yield OidcFederation(
             federation,
             provider,
             keys,
@@ -102,24 +102,24 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
         )
 
 
-def test_token_identifies_the_user_and_its_groups_grant_roles(peopled: Peopled) -> None:
-    peopled.bind("group:noc@corp", options_pb2.ROLE_OPERATOR, ROOT)
-    me = peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(peopled.provider.token()))
+def test_token_identifies_the_user_and_its_groups_grant_roles(harness: OidcFederation) -> None:
+    harness.bind("group:noc@corp", options_pb2.ROLE_OPERATOR, ROOT)
+    me = harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(harness.provider.token()))
     assert (me.principal, me.issued_by, me.token_issuer) == ("oidc:alice@corp", ROOT, ISSUER)
     assert list(me.groups) == ["group:noc@corp"]
     assert [(g.role, g.domain) for g in me.grants] == [(options_pb2.ROLE_OPERATOR, ROOT)]
     assert me.expire_time.ToDatetime(UTC) > datetime.now(UTC) + timedelta(minutes=9)
 
 
-def test_certificate_user_with_the_same_name_is_a_different_principal(peopled: Peopled) -> None:
+def test_certificate_user_with_the_same_name_is_a_different_principal(harness: OidcFederation) -> None:
     """The configured admin is user:operator; a token of that name is not."""
-    token = peopled.provider.token("operator", groups=[])
-    me = peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
+    token = harness.provider.token("operator", groups=[])
+    me = harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
     assert (me.principal, list(me.grants)) == ("oidc:operator@corp", [])
 
 
-def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled) -> None:
-    provider, now = peopled.provider, datetime.now(UTC)
+def test_invalid_tokens_are_rejected_with_a_reason_and_audited(harness: OidcFederation) -> None:
+    provider, now = harness.provider, datetime.now(UTC)
     bad = {
         "TOKEN_AUDIENCE_MISMATCH": provider.token(aud="another"),
         "TOKEN_ISSUER_UNKNOWN": provider.token(iss="https://evil"),
@@ -133,17 +133,17 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled)
         "TOKEN_ALGORITHM_UNSUPPORTED": "eyJhbGciOiJub25lIn0.e30.",
     }
     for reason, token in bad.items():
-        refusal = refused(
-            lambda token=token: peopled.root.stub.WhoAmI(  # type: ignore[misc]
+        refusal = expect_rpc_error(
+            lambda token=token: harness.root.stub.WhoAmI(  # type: ignore[misc]
                 WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)
             )
         )
-        assert (refusal.code(), reason_of(refusal)) == (grpc.StatusCode.UNAUTHENTICATED, reason)
-    assert reason_of(refused(lambda: peopled.root.stub.WhoAmI(WHOAMI))) == "TOKEN_MISSING"
+        assert (refusal.code(), error_reason(refusal)) == (grpc.StatusCode.UNAUTHENTICATED, reason)
+    assert error_reason(expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI))) == "TOKEN_MISSING"
 
     def audited() -> set[str]:
         request = audit_pb2.ListAuditEntriesRequest(domain=ROOT, page_size=100)
-        page = peopled.admin.stub.ListAuditEntries(request, timeout=DEADLINE_S)
+        page = harness.admin.stub.ListAuditEntries(request, timeout=DEADLINE_S)
         return {
             entry.record.reason
             for entry in page.entries
@@ -153,91 +153,93 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled)
     wait_until(lambda: audited() >= {*bad, "TOKEN_MISSING"}, f"all in the audit log: {audited()}")
 
 
-def test_oversized_token_is_rejected(peopled: Peopled) -> None:
-    token = peopled.provider.token(filling="x" * 64 * 1024)
-    refusal = refused(lambda: peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)))
+def test_oversized_token_is_rejected(harness: OidcFederation) -> None:
+    token = harness.provider.token(filling="x" * 64 * 1024)
+    refusal = expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)))
     assert refusal.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
-    good = as_person(peopled.provider.token())
-    assert peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=good)
+    good = as_person(harness.provider.token())
+    assert harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=good)
 
 
-def test_denial_identifies_the_user_without_a_role(peopled: Peopled) -> None:
-    token = peopled.provider.token("mallory", groups=[])
+def test_denial_identifies_the_user_without_a_role(harness: OidcFederation) -> None:
+    token = harness.provider.token("mallory", groups=[])
     request = policy_pb2.ListPoliciesRequest(domain=ROOT)
-    refusal = refused(lambda: peopled.root.stub.ListPolicies(request, timeout=DEADLINE_S, metadata=as_person(token)))
-    assert reason_of(refusal) == "ACCESS_DENIED"
+    refusal = expect_rpc_error(
+        lambda: harness.root.stub.ListPolicies(request, timeout=DEADLINE_S, metadata=as_person(token))
+    )
+    assert error_reason(refusal) == "ACCESS_DENIED"
     assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(refusal.details())
 
 
-def test_each_listener_accepts_only_its_own_credential_type(peopled: Peopled) -> None:
+def test_each_listener_accepts_only_its_own_credential_type(harness: OidcFederation) -> None:
     """A token is not taken where certificates are, nor streams of machines where people call."""
-    token = as_person(peopled.provider.token())
-    refusal = refused(lambda: peopled.admin.stub.WhoAmI(WHOAMI, metadata=token))
-    assert reason_of(refusal) == "TOKEN_NOT_ACCEPTED"
-    federation = peopled.federation
-    with Clients(peopled.addresses[ROOT], federation.client_tls(ROOT)) as with_certificate:
-        refusal = refused(lambda: with_certificate.stub.WhoAmI(WHOAMI))
-    assert reason_of(refusal) == "TOKEN_MISSING", "a certificate that nobody asked for is no name"
+    token = as_person(harness.provider.token())
+    refusal = expect_rpc_error(lambda: harness.admin.stub.WhoAmI(WHOAMI, metadata=token))
+    assert error_reason(refusal) == "TOKEN_NOT_ACCEPTED"
+    federation = harness.federation
+    with Clients(harness.addresses[ROOT], federation.client_tls(ROOT)) as with_certificate:
+        refusal = expect_rpc_error(lambda: with_certificate.stub.WhoAmI(WHOAMI))
+    assert error_reason(refusal) == "TOKEN_MISSING", "a certificate that nobody asked for is no name"
     with grpc.secure_channel(
-        peopled.addresses[ROOT], ClientTls(peopled.roots.read_bytes(), None).channel_credentials()
+        harness.addresses[ROOT], ClientTls(harness.roots.read_bytes(), None).channel_credentials()
     ) as channel:
         stream: Any = channel.stream_stream("/souverix.internal.v1.SyncService/Connect")
-        refusal = refused(lambda: next(stream(iter([b""]), metadata=token)))
+        refusal = expect_rpc_error(lambda: next(stream(iter([b""]), metadata=token)))
     assert refusal.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_forwarded_write_preserves_user_and_groups_within_the_zone(peopled: Peopled) -> None:
+def test_forwarded_write_preserves_user_and_groups_within_the_zone(harness: OidcFederation) -> None:
     """Also where the provider writes signs into names, and one group as a text."""
-    peopled.bind("group:urn:corp:deploy@corp", options_pb2.ROLE_FLEET_ADMIN, ROOT)
-    token = as_person(peopled.provider.token("auth0|dora#1", groups="urn:corp:deploy"))
+    harness.bind("group:urn:corp:deploy@corp", options_pb2.ROLE_FLEET_ADMIN, ROOT)
+    token = as_person(harness.provider.token("auth0|dora#1", groups="urn:corp:deploy"))
 
     def create(domain: str) -> Any:
         request = policy_pb2.CreatePolicyRequest(
             domain=domain, policy_id="by-dora", spec=policy_pb2.PolicySpec(version="1")
         )
-        return peopled.zone.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=token)
+        return harness.zone.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=token)
 
     def known_at_the_zone() -> bool:
-        me = peopled.zone.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=token)
+        me = harness.zone.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=token)
         return [grant.domain for grant in me.grants] == [ZONE]
 
     wait_until(known_at_the_zone, "the binding at the zone")
     assert create(ZONE).receipt.controller == "global-control"
-    assert peopled.admin.policy(ZONE, "by-dora").update_principal == "oidc:auth0|dora#1@corp"  # type: ignore[union-attr]
-    assert reason_of(refused(lambda: create(ROOT))) == "ACCESS_DENIED"
+    assert harness.admin.policy(ZONE, "by-dora").update_principal == "oidc:auth0|dora#1@corp"  # type: ignore[union-attr]
+    assert error_reason(expect_rpc_error(lambda: create(ROOT))) == "ACCESS_DENIED"
 
 
-def test_watch_is_closed_when_its_token_expires(peopled: Peopled) -> None:
-    token = as_person(peopled.provider.token(lifetime=timedelta(seconds=3)))
+def test_watch_is_closed_when_its_token_expires(harness: OidcFederation) -> None:
+    token = as_person(harness.provider.token(lifetime=timedelta(seconds=3)))
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
-    watch = peopled.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
-    refusal = refused(lambda: list(watch))
-    assert reason_of(refusal) == "TOKEN_EXPIRED"
+    watch = harness.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
+    refusal = expect_rpc_error(lambda: list(watch))
+    assert error_reason(refusal) == "TOKEN_EXPIRED"
 
 
-def test_souverixctl_rereads_the_token_file_for_each_request(peopled: Peopled, tmp_path: Path) -> None:
+def test_souverixctl_rereads_the_token_file_for_each_request(harness: OidcFederation, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.touch(0o600)
-    file.write_text(peopled.provider.token("carol") + "\n")
-    server = peopled.addresses[ROOT]
-    ctl = Ctl(server, SOUVERIX_TOKEN_FILE=str(file), SOUVERIX_CA=str(peopled.roots))
+    file.write_text(harness.provider.token("carol") + "\n")
+    server = harness.addresses[ROOT]
+    ctl = Ctl(server, SOUVERIX_TOKEN_FILE=str(file), SOUVERIX_CA=str(harness.roots))
     assert f"oidc:carol@corp, token issued by {ISSUER}, accepted in domain {ROOT}" in ctl("auth", "whoami").out
-    file.write_text(peopled.provider.token("carol", at=datetime.now(UTC) - timedelta(hours=1)))
+    file.write_text(harness.provider.token("carol", at=datetime.now(UTC) - timedelta(hours=1)))
     assert "TOKEN_EXPIRED" in ctl("auth", "whoami", code=5).err
     file.chmod(0o644)
     assert f"chmod 600 {file}" in ctl("auth", "whoami", code=2).err
     assert "--ca" in Ctl(server, SOUVERIX_TOKEN_FILE=str(file))("auth", "whoami", code=2).err
 
 
-def test_replacing_a_key_closes_its_watches_and_rejects_its_tokens(peopled: Peopled) -> None:
-    token = as_person(peopled.provider.token())
+def test_replacing_a_key_closes_its_watches_and_rejects_its_tokens(harness: OidcFederation) -> None:
+    token = as_person(harness.provider.token())
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
-    watch = peopled.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
-    peopled.provider.add("k2", Provider().keys["k1"][0], "ES256")
-    del peopled.provider.keys["k1"]
-    peopled.replace_keys()
-    assert reason_of(refused(lambda: list(watch))) == "TOKEN_KEY_UNKNOWN"
-    refusal = refused(lambda: peopled.root.stub.WhoAmI(WHOAMI, metadata=token))
-    assert reason_of(refusal) == "TOKEN_KEY_UNKNOWN"
-    fresh = as_person(peopled.provider.token(key_id="k2"))
-    assert peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=fresh)
+    watch = harness.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
+    harness.provider.add("k2", Provider().keys["k1"][0], "ES256")
+    del harness.provider.keys["k1"]
+    harness.replace_keys()
+    assert error_reason(expect_rpc_error(lambda: list(watch))) == "TOKEN_KEY_UNKNOWN"
+    refusal = expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI, metadata=token))
+    assert error_reason(refusal) == "TOKEN_KEY_UNKNOWN"
+    fresh = as_person(harness.provider.token(key_id="k2"))
+    assert harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=fresh)

@@ -50,7 +50,7 @@ class DatedFederation(LocalFederation):
 
 
 @dataclass
-class Dated:
+class ClockHarness:
     """The running federation, and its operators."""
 
     federation: DatedFederation
@@ -64,7 +64,7 @@ class Dated:
 
 
 @pytest.fixture(scope="module")
-def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClockHarness]:
     federation = DatedFederation(tmp_path_factory.mktemp("federation"), TREE)
     with federation, contextlib.ExitStack() as stack:
         federation.start_all()
@@ -73,16 +73,16 @@ def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
             for domain in (ROOT, ZONE)
         )
         federation.start_agent(ZONE, NODE, "--report-interval", "0.5")
-        running = Dated(federation, top, zone)
+        running = ClockHarness(federation, top, zone)
         wait_until(running.is_live, "the node live")
         yield running
 
 
-def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(dated: Dated) -> None:
+def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(harness: ClockHarness) -> None:
     """It would be over long ago, by that clock."""
-    dated.federation.set_ahead(ZONE, 3_600)
+    harness.federation.set_ahead(ZONE, 3_600)
     try:
-        command = dated.top.stub.IssueCommand(
+        command = harness.top.stub.IssueCommand(
             command_pb2.IssueCommandRequest(
                 targets=command_pb2.Targets(nodes=[NODE]), action=command_pb2.Action(ping=command_pb2.Ping())
             ),
@@ -91,35 +91,35 @@ def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(da
         request = command_pb2.GetCommandRequest(name=command.name)
 
         def done() -> command_pb2.Command | None:
-            found = dated.top.stub.GetCommand(request, timeout=DEADLINE_S).command
+            found = harness.top.stub.GetCommand(request, timeout=DEADLINE_S).command
             return found if found.done else None
 
         ended = wait_until(done, "the end of the command")
         assert ended is not None
-        [delivery] = dated.top.deliveries(command.name)
+        [delivery] = harness.top.deliveries(command.name)
         assert delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED, delivery
     finally:
-        dated.federation.set_ahead(ZONE, 0)
+        harness.federation.set_ahead(ZONE, 0)
 
 
-def test_writes_use_the_current_time_after_a_fast_clock_is_corrected(dated: Dated) -> None:
-    dated.federation.set_ahead(ZONE, DAY_S)
-    dated.zone.create_policy(ZONE, "ahead", "1")
-    dated.federation.set_ahead(ZONE, 0)
-    dated.zone.create_policy(ZONE, "right", "1")
-    right = dated.zone.policy(ZONE, "right")
+def test_writes_use_the_current_time_after_a_fast_clock_is_corrected(harness: ClockHarness) -> None:
+    harness.federation.set_ahead(ZONE, DAY_S)
+    harness.zone.create_policy(ZONE, "ahead", "1")
+    harness.federation.set_ahead(ZONE, 0)
+    harness.zone.create_policy(ZONE, "right", "1")
+    right = harness.zone.policy(ZONE, "right")
     assert right is not None
     assert right.update_time.ToDatetime(UTC) < datetime.now(UTC) + timedelta(seconds=1)
 
     def corrected() -> bool:
-        ahead = dated.zone.policy(ZONE, "ahead")
+        ahead = harness.zone.policy(ZONE, "ahead")
         return ahead is not None and ahead.update_time.ToDatetime(UTC) < datetime.now(UTC)
 
     wait_until(corrected, "the time of what was written ahead")
 
 
-def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(dated: Dated) -> None:
-    federation = dated.federation
+def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(harness: ClockHarness) -> None:
+    federation = harness.federation
     files = KeyStore(federation.data_dir(ZONE)).tls_files
     issued = files.read()
     federation.set_ahead(ZONE, 6 * DAY_S)
@@ -128,5 +128,5 @@ def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(dated:
     files.read().verify(datetime.now(UTC))
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:
         newcomer.create_policy(ZONE, "after", "1")
-    dated.top.wait_for_policy(ZONE, "after", "1")
-    wait_until(dated.is_live, "the node live again")
+    harness.top.wait_for_policy(ZONE, "after", "1")
+    wait_until(harness.is_live, "the node live again")

@@ -123,7 +123,7 @@ class Node:
 
 
 @dataclass
-class Site:
+class AgentSite:
     """A domain of its own at a controller that tests share."""
 
     federation: LocalFederation
@@ -208,9 +208,9 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
 
 
 @contextmanager
-def new_site(federation: LocalFederation, domain: str) -> Iterator[Site]:
+def new_site(federation: LocalFederation, domain: str) -> Iterator[AgentSite]:
     """Creates a domain, and stops its agents afterwards."""
-    site = Site(federation, domain, Ctl.at(federation, TOP.domain))
+    site = AgentSite(federation, domain, Ctl.at(federation, TOP.domain))
     site.ctl("create", "domain", domain, "--parent", TOP.domain, "--kind", "edge-zone")
     try:
         yield site

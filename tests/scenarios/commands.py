@@ -32,9 +32,9 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
 from tests.scenarios import words
 from tests.scenarios.controllers import Controller, Output, connect
-from tests.support.fakes.federation_fixture import MemoryController, genesis_of, read_on
-from tests.support.fakes.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import decide
+from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search, sign_test_genesis
+from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.unit.federation.sealed_tree import write_batch_decision
 
 USER = "user:ann"
 
@@ -81,7 +81,7 @@ class Commands:
         names = path[::2]
         if not self._controllers:
             root = self._add(names[0], Ed25519Signer.generate())
-            genesis = genesis_of(root.root_signer, root.name, root.signer, root.name)
+            genesis = sign_test_genesis(root.root_signer, root.name, root.signer, root.name)
             written = root.name, f"domains/{root.name}", GENESIS, genesis
             root.submit(lambda proposal: proposal.write(*written, principal=USER))
         may = autonomy == "yes"
@@ -285,7 +285,7 @@ class Commands:
         since_ms = above.now_ms - int(seconds.removesuffix("s")) * 1_000
         for stream in streams_in_subtree(above.state, name, name):
             end = above.state.streams[stream].index.last_before(since_ms)
-            ends[stream] = end, read_on(get_chain_hash(above.state, stream, end), above.read)
+            ends[stream] = end, continue_fork_search(get_chain_hash(above.state, stream, end), above.read)
         above.expel(name, ends)
 
     def forge(self, at: str, name: str) -> None:
@@ -302,7 +302,7 @@ class Commands:
 
     def discard(self, at: str) -> None:
         """`discard region-a`: a controller decides to discard the forged run."""
-        decide(self._controllers[at], self._forged, controller_pb2.BATCH_DECISION_DISCARD)
+        write_batch_decision(self._controllers[at], self._forged, controller_pb2.BATCH_DECISION_DISCARD)
 
     # Backups, restarts and bundles.
 
@@ -330,7 +330,7 @@ class Commands:
         state = store.restored(fresh[1])
         for commit in controller.commits[offset:]:
             state.apply(commit.offset, commit)
-        assert contents(state) == contents(controller.state)
+        assert state_contents(state) == state_contents(controller.state)
         controller.state, controller.clock = state, HybridClock(state.clock)
         replayed = len(controller.commits) - offset
         controller.tell(f"has its state of offset {offset} back; commits replayed: {replayed}")

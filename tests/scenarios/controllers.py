@@ -24,8 +24,8 @@ from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
 from tests.scenarios import words
 from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
-from tests.support.fakes.federation_fixture import MemoryController, read_on
-from tests.unit.federation.session_wire import Side, exchange
+from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
+from tests.unit.federation.session_wire import SessionEnd, exchange_frames
 
 T = TypeVar("T")
 
@@ -149,7 +149,7 @@ class Controller(MemoryController):
             write_audit(proposal, record, domain=record.details["domain"])
 
 
-class End(Side):
+class End(SessionEnd):
     """One end of a link."""
 
     commits_a_reading = 1000
@@ -181,7 +181,7 @@ class End(Side):
             said = sync_pb2.Truncate()
             for stream, last in found.peer_truncations.items():
                 said.streams.add(stream=stream_to_message(stream), sequence=last)
-            ends = read_on(plan_parent_truncations(self._peer.state, said), self._peer.read)
+            ends = continue_fork_search(plan_parent_truncations(self._peer.state, said), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
         is_over = self.closed is not None or self._began_with is not self.owner.state
         return is_over or found is not None
@@ -204,7 +204,7 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
     ends = [end for session in sessions for end in session]
     while any(end.outgoing for end in ends):
         for below, above in reversed(sessions):
-            exchange(below, above)
+            exchange_frames(below, above)
         for below, above in sessions:
             _pass_on_acknowledgements(below, above)
         if any(end.must_begin_anew() for end in ends):

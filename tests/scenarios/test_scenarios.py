@@ -14,7 +14,7 @@ from tests.scenarios.commands import Commands
 SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
-def played(text: str) -> str:
+def run_scenario(text: str) -> str:
     """Returns a scenario with its current output. A paragraph that begins with a small letter contains commands;
     their output follows after a line of dashes.
     """
@@ -30,7 +30,7 @@ def played(text: str) -> str:
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
     text = path.read_text()
-    now = played(text)
+    now = run_scenario(text)
     if request.config.getoption("--rewrite"):
         path.write_text(now)
     else:

@@ -10,10 +10,10 @@ import sys
 from collections.abc import Callable
 
 from tests.simulation.campaign import FAILURES_SHOWN, SCENARIOS, run_campaign
-from tests.simulation.history import Figures
-from tests.simulation.planted import PLANTED, planted
+from tests.simulation.history import Statistics
+from tests.simulation.planted import PLANTED, plant_bug
 from tests.simulation.world import InvariantViolated
-from tests.simulation.year import play_year
+from tests.simulation.year import simulate_year
 
 
 def main() -> int:
@@ -28,7 +28,7 @@ def main() -> int:
     parser.add_argument("--plant", choices=sorted(PLANTED), help="with this bug planted in it")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        play = play_year if arguments.year else SCENARIOS[arguments.scenario]
+        play = simulate_year if arguments.year else SCENARIOS[arguments.scenario]
         return _one(play, arguments.seed, arguments.plant, verbose=arguments.verbose)
     if arguments.seeds < 1 or arguments.plant or arguments.verbose or arguments.year:
         parser.error("--seeds is at least 1; --verbose, --year and --plant go with --seed")
@@ -42,8 +42,8 @@ def main() -> int:
     return 1 if summary.failures or summary.missing_pairs else 0
 
 
-def _one(play: Callable[..., Figures], seed: int, plant: str | None, *, verbose: bool) -> int:
-    with planted(plant) if plant else contextlib.nullcontext():
+def _one(play: Callable[..., Statistics], seed: int, plant: str | None, *, verbose: bool) -> int:
+    with plant_bug(plant) if plant else contextlib.nullcontext():
         try:
             figures = play(seed, verbose=verbose)
         except InvariantViolated as violated:

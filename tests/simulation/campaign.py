@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 
-from tests.simulation.disasters.play import play_disaster
-from tests.simulation.history import Figures
+from tests.simulation.disasters.play import simulate_disaster
+from tests.simulation.history import Statistics
 from tests.simulation.mix import SHARES
 from tests.simulation.run import simulate, simulate_rollouts
-from tests.simulation.theft.play import EXCLUDED_KINDS, play_theft
+from tests.simulation.theft.play import EXCLUDED_KINDS, simulate_theft
 
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
@@ -35,11 +35,11 @@ FAILURES_SHOWN = 10
 SEEDS_FOR_ALL_PAIRS = 1000
 
 #: The simulations that a seed can drive.
-SCENARIOS: dict[str, Callable[..., Figures]] = {
+SCENARIOS: dict[str, Callable[..., Statistics]] = {
     "faults": simulate,
     "rollouts": simulate_rollouts,
-    "disasters": play_disaster,
-    "theft": play_theft,
+    "disasters": simulate_disaster,
+    "theft": simulate_theft,
 }
 
 #: The fault kinds that a scenario does not combine with the others, and leaves out of its table of pairs.
@@ -68,7 +68,7 @@ class Summary:
     scenario: str = "faults"
     seeds: int = 0
     seconds: float = 0.0
-    figures: Figures = field(default_factory=Figures)
+    figures: Statistics = field(default_factory=Statistics)
     failures: list[Failure] = field(default_factory=list)
 
     def add(self, other: Summary) -> None:

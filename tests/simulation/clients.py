@@ -23,7 +23,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
 from tests.simulation.history import Place, Tenure, WriteId, get_execution, identify
-from tests.simulation.passing import pass_on
+from tests.simulation.passing import forward_request
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.world import InvariantViolated
 
@@ -229,7 +229,7 @@ class Clients:
             if replica.process == way[-1]:
                 replica.when_awake(decide_anew)
 
-        pass_on(fleet, source, target, there, no_way)
+        forward_request(fleet, source, target, there, no_way)
 
     def _decide(
         self,

@@ -120,7 +120,7 @@ def _copy_late_writes(proposal: Proposal) -> None:
         proposal.close()
 
 
-def look_at_clocks(replica: Replica) -> None:
+def check_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
     if replica.is_leader and find_pending_timestamp_caps(replica.state, replica.controller.domain, _latest_ms(replica)):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)

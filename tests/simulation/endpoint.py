@@ -24,7 +24,7 @@ from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.simulation.network import DOWN, UP, Connection
 from tests.simulation.world import InvariantViolated
-from tests.support.fakes.federation_fixture import read_on
+from tests.support.fakes.federation_fixture import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica
@@ -46,7 +46,7 @@ RETRY_AFTER_MS = 500
 BUSY = 0.05
 
 
-class Crowd:
+class SessionLimiter:
     """Simulates a limit on replaying children, until the faults end."""
 
     def __init__(self, replica: Replica) -> None:
@@ -92,7 +92,7 @@ class Endpoint:
                 peers=peers,
                 keep_open=keep_open,
                 get_batch_size=lambda peer: batch_events,
-                replay_limit=Crowd(replica),
+                replay_limit=SessionLimiter(replica),
                 get_budget=replica.controller.get_budget if role is PeerRole.CHILD else None,
                 get_peer_path=lambda _: path,
             ),
@@ -323,7 +323,7 @@ class Endpoint:
         if self._comparing is None or not self.open:
             return
         try:
-            outcome = read_on(self._comparing, self._read_commit, answer)
+            outcome = continue_fork_search(self._comparing, self._read_commit, answer)
         except PeerError as error:
             self.close(f"the streams are to be compared again: {error}")
             return
@@ -366,17 +366,19 @@ class Endpoint:
     def _passed(self, frame: sync_pb2.Frame) -> None:
         state = self.replica.state
         if frame.HasField("find_fork"):
-            found = read_on(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
+            found = continue_fork_search(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
             self._perform([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
-            shown = read_on(fork_search.answer_show_run(state, frame.show_run), self._read_commit)
+            shown = continue_fork_search(fork_search.answer_show_run(state, frame.show_run), self._read_commit)
             self._perform([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)
         elif frame.HasField("truncate"):
-            streams = read_on(fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit)
+            streams = continue_fork_search(
+                fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit
+            )
             peer = self.session.peer
             self.replica.submit(lambda p: truncate(p, streams, peer), _ignore)
 

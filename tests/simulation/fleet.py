@@ -26,7 +26,7 @@ from tests.simulation.bundles import Courier, MemoryLedger
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import History
 from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
-from tests.simulation.moving import Moving
+from tests.simulation.moving import SiteMove
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
@@ -324,7 +324,7 @@ class Fleet:
         #: The rollouts and their nodes; None if there are none.
         self.rollouts: Rollouts | None = None
         #: The move of a site; None if there is none.
-        self.moving: Moving | None = None
+        self.moving: SiteMove | None = None
         #: How many events a child may send. 0: no limit.
         self.child_events = 0
         #: The highest limit that an operator sets.
@@ -486,7 +486,7 @@ class Fleet:
             for replica in controller.replicas:
                 for endpoint in list(replica.endpoints):
                     replica.when_awake(endpoint.tick)
-                replica.when_awake(duties.look_at_clocks, replica)
+                replica.when_awake(duties.check_clocks, replica)
         if self.rollouts is not None:
             self.rollouts.tick()
 

@@ -68,7 +68,7 @@ class Tenure(NamedTuple):
 
 
 @dataclass(slots=True)
-class Figures:
+class Statistics:
     """The numbers of a simulation."""
 
     events: int = 0
@@ -105,9 +105,9 @@ class Figures:
     #: The number of fleets in which two fault kinds, in alphabetical order, both took effect.
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter, repr=False)
 
-    def add(self, other: Figures) -> None:
+    def add(self, other: Statistics) -> None:
         """Adds the numbers of another simulation."""
-        for name in Figures.__slots__:
+        for name in Statistics.__slots__:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
 
@@ -115,7 +115,7 @@ class Figures:
 class History:
     """All durable writes, the answers to clients, and the tenure under which writes were made."""
 
-    figures: Figures = field(default_factory=Figures)
+    figures: Statistics = field(default_factory=Statistics)
     digests: SeenDigests = field(default_factory=SeenDigests)
     theft: TheftRecord = field(default_factory=TheftRecord)
     writes: dict[Place, Write] = field(default_factory=dict)

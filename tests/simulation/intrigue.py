@@ -27,7 +27,7 @@ from tests.simulation.keys import signer_of
 REPLACED = 0.8
 
 
-class Intrigue:
+class KeyFaults:
     """What operators do with keys, and intruders with runs."""
 
     def __init__(self, fleet: Fleet) -> None:

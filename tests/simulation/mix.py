@@ -8,8 +8,8 @@ from functools import partial
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Fleet
-from tests.simulation.intrigue import Intrigue
-from tests.simulation.namesakes import Namesakes
+from tests.simulation.intrigue import KeyFaults
+from tests.simulation.namesakes import NameCollisions
 from tests.simulation.retention import Retention
 from tests.simulation.world import World
 
@@ -54,14 +54,14 @@ class Mix:
 
     def __init__(self, fleet: Fleet, kinds: Collection[str]) -> None:
         self.kinds = kinds
-        self.faults, self.clients, self.namesakes = Faults(fleet), Clients(fleet), Namesakes(fleet)
+        self.faults, self.clients, self.namesakes = Faults(fleet), Clients(fleet), NameCollisions(fleet)
         self._world = world = fleet.world
         world.trace(f"parents: {fleet.parents}; faults: {sorted(kinds)}")
         for child in fleet.controllers[1:] if "air-gap" in kinds else ():
             if world.happens(AIR_GAPPED_LINKS):
                 fleet.open_air_gap(child)
         retention_ms = world.between(50, 1_000) if "pruning" in kinds else FAULTY_MS
-        intrigue = Intrigue(fleet)
+        intrigue = KeyFaults(fleet)
         #: A fault kind, one of its steps, and the least and the most number of such steps.
         self._steps: list[tuple[str, Callable[[], None], int, int]] = [
             ("partition", self.faults.partition, 1, 4),

@@ -61,7 +61,7 @@ def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
     ]
 
 
-class Moving:
+class SiteMove:
     """One move of one fleet, and what the controllers do about it."""
 
     def __init__(self, fleet: Fleet, source: Controller, parent: Controller) -> None:

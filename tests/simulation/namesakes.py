@@ -43,7 +43,7 @@ class Declared(NamedTuple):
     path: tuple[str, ...]
 
 
-class Namesakes:
+class NameCollisions:
     """What the operators of one fleet do with the ids that they all like."""
 
     def __init__(self, fleet: Fleet) -> None:

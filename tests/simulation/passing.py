@@ -12,7 +12,7 @@ from tests.simulation.fleet import Controller, Fleet
 UNNOTICED = 0.3
 
 
-def pass_on(
+def forward_request(
     fleet: Fleet, at: Controller, to: Controller, arrive: Callable[[], None], no_way: Callable[[], None]
 ) -> None:
     """Forwards a request. `no_way` is called at the first controller if a hop found its link down; then the request
@@ -37,6 +37,6 @@ def pass_on(
 
     def land() -> None:
         if fleet.is_linked(child):
-            pass_on(fleet, beyond, to, arrive, back)
+            forward_request(fleet, beyond, to, arrive, back)
 
     world.after(fleet.network.links[child].delay_ms + world.between(0, 5), land)

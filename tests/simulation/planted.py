@@ -387,9 +387,9 @@ PLANTED: dict[str, PlantedBug] = {
 
 
 @contextmanager
-def planted(name: str) -> Iterator[PlantedBug]:
+def plant_bug(name: str) -> Iterator[PlantedBug]:
     """Activates a bug, and the one beside it, while the context lasts."""
     bug = (PLANTED | _COMPANION_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
-    with planted(bug.beside) if bug.beside else nullcontext(), replaced:
+    with plant_bug(bug.beside) if bug.beside else nullcontext(), replaced:
         yield bug

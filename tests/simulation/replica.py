@@ -29,7 +29,7 @@ from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.world import InvariantViolated
-from tests.support.fakes.federation_fixture import read_on
+from tests.support.fakes.federation_fixture import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller
@@ -63,7 +63,7 @@ class Decision:
     place: Place | None = None
 
 
-class NoRoom(Exception):
+class LogFull(Exception):
     """The log is full. Nothing was written."""
 
 
@@ -233,7 +233,7 @@ class Replica:
 
     def search(self, query: Generator[Any, Any, Any], reply: int | None = None) -> Any:
         """Serves the log reads of a query, until it ends or asks for something else."""
-        return read_on(query, lambda offset: self.commits(offset, 1)[0], reply)
+        return continue_fork_search(query, lambda offset: self.commits(offset, 1)[0], reply)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -377,7 +377,7 @@ class Replica:
         self.in_flight = None
         for decide, answer in self._asked:
             if id(answer) in clients:
-                answer(None, NoRoom())
+                answer(None, LogFull())
             else:
                 self._waiting.append((decide, answer))
         if self._waiting and not self._gathering:

@@ -21,7 +21,7 @@ from tests.simulation.world import InvariantViolated
 PRINCIPAL = "user:closer"
 
 
-class Retiring:
+class Retirements:
     """The retirements of one fleet."""
 
     def __init__(self, fleet: Fleet) -> None:

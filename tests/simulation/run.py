@@ -10,10 +10,10 @@ from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.clients import Clients
 from tests.simulation.fleet import TICK_MS, Fleet
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
-from tests.simulation.moving import Moving, choices
-from tests.simulation.retiring import Retiring
+from tests.simulation.moving import SiteMove, choices
+from tests.simulation.retiring import Retirements
 from tests.simulation.rollouts.play import RandomHistory
 from tests.simulation.world import InvariantViolated, World
 
@@ -34,17 +34,17 @@ RETIRING_MS = 2_000
 ROLLOUT_TREES = ((0, 0, 0), (0, 0, 0), (0, 0, 1), (0, 0, 1), (0, 0, 1, 1))
 
 
-def simulate(seed: int, *, verbose: bool = False) -> Figures:
+def simulate(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the fleet of one seed, and returns its numbers. Raises `InvariantViolated`."""
-    return play(seed, verbose=verbose).history.figures
+    return simulate_fleet(seed, verbose=verbose).history.figures
 
 
-def simulate_rollouts(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_rollouts(seed: int, *, verbose: bool = False) -> Statistics:
     """Like `simulate`, but the fleet is small and always has rollouts."""
-    return play(seed, verbose=verbose, with_rollouts=True).history.figures
+    return simulate_fleet(seed, verbose=verbose, with_rollouts=True).history.figures
 
 
-def play(
+def simulate_fleet(
     seed: int,
     *,
     verbose: bool = False,
@@ -78,16 +78,16 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
         if kind in mix.kinds:
             fleet.backups.plan(300, FAULTY_MS - 100, is_announced=kind == "restore")
     if "move" in mix.kinds and rollouts is None and (pairs := choices(fleet)):
-        fleet.moving = Moving(fleet, *world.chance.choice(pairs))
+        fleet.moving = SiteMove(fleet, *world.chance.choice(pairs))
         fleet.moving.plan(FAULTY_MS)
-    retiring = Retiring(fleet)
+    retiring = Retirements(fleet)
     if "retirement" in mix.kinds and not with_rollouts:
         for _ in range(world.between(1, 3)):
             world.after(world.between(300, FAULTY_MS - 100), retiring.retire)
     world.run_until(FAULTY_MS)
     mix.faults.heal()
     world.trace("the fleet is healed")
-    follow_attention_items(fleet, partial(come_to_rest, world, fleet))
+    follow_attention_items(fleet, partial(quiesce, world, fleet))
     world.trace("the fleet is at rest")
     fleet.history.count_pairs()  # Faults of later phases do not overlap with these.
     retiring.check()
@@ -95,7 +95,7 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     mix.namesakes.check()
     if fleet.moving is not None and fleet.moving.check():
         fleet.moving.intrude()
-        come_to_rest(world, fleet)
+        quiesce(world, fleet)
         fleet.moving.check_intrusions()
         invariants.check(fleet)
     if rollouts is not None:
@@ -104,7 +104,7 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
             rollouts.finish()
         else:
             rollouts.check_after_faults()
-        come_to_rest(world, fleet)
+        quiesce(world, fleet)
         invariants.check(fleet)
         if with_rollouts and "retirement" in mix.kinds:
             _retire_during_rollout(fleet, mix, rollouts)
@@ -113,13 +113,13 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
 
 def _reconnect_air_gaps(fleet: Fleet) -> None:
     if fleet.close_air_gaps():
-        come_to_rest(fleet.world, fleet)
-        come_to_rest(fleet.world, fleet)  # The new sessions compare their clocks.
+        quiesce(fleet.world, fleet)
+        quiesce(fleet.world, fleet)  # The new sessions compare their clocks.
         invariants.check(fleet)
 
 
 def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> None:
-    world, retiring = fleet.world, Retiring(fleet)
+    world, retiring = fleet.world, Retirements(fleet)
     world.renew_events()
     fleet.go_on()
     rollouts.start_last_rollout()
@@ -130,7 +130,7 @@ def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> N
             world.after(world.between(50, RETIRING_MS - 100), step)
     world.run_until(world.now_ms + RETIRING_MS)
     mix.faults.heal()
-    come_to_rest(world, fleet)
+    quiesce(world, fleet)
     rollouts.check_last_rollout()
     retiring.check()
     invariants.check(fleet)
@@ -149,7 +149,7 @@ def _plan_requests(world: World, clients: Clients, strikes: Sequence[int]) -> No
         world.after(world.between(300, FAULTY_MS - 300), clients.change_strategy)
 
 
-def come_to_rest(world: World, fleet: Fleet) -> None:
+def quiesce(world: World, fleet: Fleet) -> None:
     """Runs a fleet until its links are in sync, or make no more progress. Raises `InvariantViolated`."""
     world.renew_events()
     commits: list[int] = []

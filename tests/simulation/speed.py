@@ -10,8 +10,8 @@ from typing import Any
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation.keys import ROOT, VERIFIER
-from tests.simulation.run import play
-from tools.benchmarks.report import RUNS, line, report, say
+from tests.simulation.run import simulate_fleet
+from tools.benchmarks.report import RUNS, build_report, print_progress, to_json_line
 
 #: Number of fleets in one run. It takes a few seconds, so that one large fleet or a pause of the machine has little
 #: effect.
@@ -27,14 +27,14 @@ def run() -> dict[str, Any]:
         spent_s = 0.0
         for seed in range(number * SEEDS_A_RUN, (number + 1) * SEEDS_A_RUN):
             began_s = time.perf_counter()
-            fleet = play(seed)
+            fleet = simulate_fleet(seed)
             spent_s += time.perf_counter() - began_s
             logs.append((fleet.root.name, fleet.root.log.data))
             events += fleet.history.figures.events
         simulated.append(SEEDS_A_RUN / spent_s)
         replayed.append(SEEDS_A_RUN / _replay(logs))
-        say(f"simulation: {simulated[-1]:.1f} seeds/s")
-    return report(
+        print_progress(f"simulation: {simulated[-1]:.1f} seeds/s")
+    return build_report(
         "simulation",
         "seeds/s",
         simulated,
@@ -55,4 +55,4 @@ def _replay(logs: list[tuple[str, list[bytes]]]) -> float:
 
 
 if __name__ == "__main__":
-    print(line(run()))
+    print(to_json_line(run()))

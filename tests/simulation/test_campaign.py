@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.campaign import SCENARIOS, SEEDS_FOR_ALL_PAIRS, Summary, run_range
-from tests.simulation.disasters.play import play_disaster
+from tests.simulation.disasters.play import simulate_disaster
 from tests.simulation.history import History
 from tests.simulation.mix import SHARES
 from tests.simulation.planted import PLANTED
-from tests.simulation.run import play, simulate, simulate_rollouts
+from tests.simulation.run import simulate, simulate_fleet, simulate_rollouts
 
 #: The fuzzing stage of a release runs a thousand.
 FLEETS = 10
@@ -37,7 +37,7 @@ def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
 def test_invariants_hold_for_combined_faults_at_three_levels(kinds: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0)
     for seed in (1013, 1031, 1050):
-        play(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
+        simulate_fleet(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
 
 
 def test_large_campaign_must_combine_every_pair_of_fault_kinds() -> None:
@@ -60,7 +60,7 @@ def test_invariants_hold_for_regression_fleets(seed: int) -> None:
 def test_invariants_hold_for_regression_disasters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # These seeds reproduce their histories only with this limit.
     monkeypatch.setattr("tests.simulation.disasters.fleet.MAX_CHILD_EVENTS", 60)
-    play_disaster(seed)
+    simulate_disaster(seed)
 
 
 @pytest.mark.parametrize(

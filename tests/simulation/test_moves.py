@@ -10,8 +10,8 @@ from federation.state.moves import get_known_moves
 from federation.writes.moves import MovePhase
 from tests.simulation.attention import follow_attention_items, retire
 from tests.simulation.fleet import Fleet, leader_of
-from tests.simulation.moving import Moving
-from tests.simulation.run import come_to_rest
+from tests.simulation.moving import SiteMove
+from tests.simulation.run import quiesce
 from tests.simulation.world import World
 
 
@@ -21,7 +21,7 @@ def test_retirement_ends_a_move_whose_successor_never_connects(retired: str, mon
     fleet = Fleet(world := World(0), (0, 0, 1))
     monkeypatch.setattr(fleet, "may_connect", lambda child: not child.predecessor)
     fleet.start()
-    fleet.moving = Moving(fleet, fleet.controllers[2], fleet.root)
+    fleet.moving = SiteMove(fleet, fleet.controllers[2], fleet.root)
     fleet.moving.plan(1_000)
     world.run_until(20_000)
     root = leader_of(fleet.root)
@@ -29,7 +29,7 @@ def test_retirement_ends_a_move_whose_successor_never_connects(retired: str, mon
 
     root.submit(partial(retire, domain=retired), lambda *_: None)
     fleet.healed = True
-    follow_attention_items(fleet, partial(come_to_rest, world, fleet))
+    follow_attention_items(fleet, partial(quiesce, world, fleet))
 
     assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
     assert root.state.authority.retired.keys() == {retired, "d3"}

@@ -27,12 +27,12 @@ from tests.simulation.duties import write_declaration
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.losses import list_reports
-from tests.simulation.moving import Moving
+from tests.simulation.moving import SiteMove
 from tests.simulation.namesakes import NODE
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.retention import Retention
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.theft.host import StolenHost
 from tests.simulation.world import InvariantViolated, World
 
@@ -40,7 +40,7 @@ from tests.simulation.world import InvariantViolated, World
 STEP_MS = 4_000
 
 
-class Story:
+class RecoveryScenario:
     """A root, a region and a zone. Every step waits until the connected controllers are in sync."""
 
     def __init__(self, *air_gapped: int) -> None:
@@ -127,13 +127,13 @@ class Story:
     def recover(self) -> None:
         """Ends all faults, and checks all invariants."""
         Faults(self.fleet).heal()
-        follow_attention_items(self.fleet, partial(come_to_rest, self.fleet.world, self.fleet))
+        follow_attention_items(self.fleet, partial(quiesce, self.fleet.world, self.fleet))
         invariants.check(self.fleet)
 
 
 @pytest.mark.parametrize("air_gapped", [(), (1, 2)])
 def test_a_key_change_keeps_lost_events_that_only_the_root_has(air_gapped: tuple[int, ...]) -> None:
-    story = Story(*air_gapped)
+    story = RecoveryScenario(*air_gapped)
     region, zone = story.region, story.zone
     story.back_up(region, zone)
     story.rename_node(zone, "lost")
@@ -151,7 +151,7 @@ def test_a_key_change_keeps_lost_events_that_only_the_root_has(air_gapped: tuple
 
 @pytest.mark.parametrize("air_gapped", [(), (1, 2)])
 def test_a_key_change_keeps_lost_events_that_only_a_child_has(air_gapped: tuple[int, ...]) -> None:
-    story = Story(*air_gapped)
+    story = RecoveryScenario(*air_gapped)
     region, backups = story.region, story.fleet.backups
     backup = backups.take(region)
     story.disconnect(region)
@@ -169,7 +169,7 @@ def test_a_key_change_keeps_lost_events_that_only_a_child_has(air_gapped: tuple[
 
 
 def test_an_air_gapped_zone_learns_of_a_key_change_that_it_has_lost() -> None:
-    story = Story(2)
+    story = RecoveryScenario(2)
     zone = story.zone
     story.back_up(zone)
     story.submit(story.region, partial(grant_key, child=zone))
@@ -183,7 +183,7 @@ def test_an_air_gapped_zone_learns_of_a_key_change_that_it_has_lost() -> None:
 
 
 def test_a_domain_that_a_key_change_has_missed_is_reported_if_its_id_is_reused() -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, zone = story.region, story.zone
     story.back_up(region, zone)
     story.declare(zone, "rack", zone.domain)
@@ -199,7 +199,7 @@ def test_a_domain_that_a_key_change_has_missed_is_reported_if_its_id_is_reused()
 
 @pytest.mark.parametrize("cause", ["revocation", "collision"])
 def test_an_unreachable_catch_up_target_is_replaced(cause: str) -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, backups = story.region, story.fleet.backups
     backup = backups.take(region)
     story.declare(story.zone, "rack", story.zone.domain)
@@ -223,7 +223,7 @@ def test_an_unreachable_catch_up_target_is_replaced(cause: str) -> None:
 
 
 def test_an_air_gapped_parent_returns_a_fork_that_its_child_has_since_dropped() -> None:
-    story = Story(1)
+    story = RecoveryScenario(1)
     region = story.region
     story.back_up(region)
     story.disconnect(region)
@@ -239,7 +239,7 @@ def test_an_air_gapped_parent_returns_a_fork_that_its_child_has_since_dropped() 
 
 
 def test_a_fork_of_a_revoked_stream_is_not_signed_again_with_the_new_key() -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, zone = story.region, story.zone
     story.back_up(zone)
     story.rename_node(zone, "valid")
@@ -253,7 +253,7 @@ def test_a_fork_of_a_revoked_stream_is_not_signed_again_with_the_new_key() -> No
 
 
 def test_a_deletion_conflicts_with_an_update_that_its_writer_has_forgotten() -> None:
-    story = Story()
+    story = RecoveryScenario()
     zone = story.zone
     key = Key(zone.domain, NODE, EXISTENCE)
     story.back_up(zone)
@@ -268,7 +268,7 @@ def test_a_deletion_conflicts_with_an_update_that_its_writer_has_forgotten() -> 
 
 
 def test_an_empty_log_does_not_sign_in_a_generation_whose_key_it_has_lost() -> None:
-    story = Story()
+    story = RecoveryScenario()
     zone = story.zone
     story.replace(story.region, zone)
     story.rename_node(zone, "with the new key")
@@ -283,7 +283,7 @@ def test_an_empty_log_does_not_sign_in_a_generation_whose_key_it_has_lost() -> N
 
 
 def test_a_domain_can_be_declared_again_behind_writes_that_wait_for_it() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, zone = story.root, story.zone
     key = Key(zone.domain, "policies/base", POLICY)
     zone.joins_at_start = False
@@ -298,7 +298,7 @@ def test_a_domain_can_be_declared_again_behind_writes_that_wait_for_it() -> None
 
 
 def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
     story.disconnect(region)
     story.replace(region, zone)
@@ -314,7 +314,7 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
 
 
 def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, home = story.root, story.region.domain
     first = facts_pb2.Placement(domain=home, epoch=1)
     story.submit(root, lambda p: p.write(home, NODE, PLACEMENT, first, principal=PRINCIPAL))
@@ -330,7 +330,7 @@ def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() ->
 
 
 def test_concurrent_values_of_a_moved_node_stay_concurrent_when_they_are_reappended() -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, zone = story.region, story.zone
     first = facts_pb2.Placement(domain=zone.domain, epoch=1)
     story.submit(zone, lambda p: p.write(zone.domain, NODE, PLACEMENT, first, principal=PRINCIPAL))
@@ -354,7 +354,7 @@ def test_concurrent_values_of_a_moved_node_stay_concurrent_when_they_are_reappen
 
 @pytest.mark.parametrize("dropped_count", [1, 3])
 def test_a_pruned_value_returns_when_a_fork_repair_drops_its_successors(dropped_count: int) -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, zone = story.region, story.zone
     story.rename_node(zone, "pruned")
     story.back_up(region, zone)
@@ -377,7 +377,7 @@ def test_a_pruned_value_returns_when_a_fork_repair_drops_its_successors(dropped_
 
 
 def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
     story.disconnect(region)
     story.replace(region, zone)
@@ -390,14 +390,14 @@ def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too
 
 
 def test_a_site_whose_move_is_lost_everywhere_is_rebuilt_only_if_it_asks() -> None:
-    story = Story()
+    story = RecoveryScenario()
     fleet = story.fleet
     story.back_up(story.root, story.region)
     with (
         mock.patch("tests.simulation.moving.CANCELLED", 0),
         mock.patch.object(fleet, "may_connect", lambda child: not child.predecessor),
     ):
-        fleet.moving = Moving(fleet, story.zone, story.root)
+        fleet.moving = SiteMove(fleet, story.zone, story.root)
         fleet.moving.plan(1_000)
         story.wait()
         story.wait()
@@ -413,7 +413,7 @@ def test_a_site_whose_move_is_lost_everywhere_is_rebuilt_only_if_it_asks() -> No
 
 
 def test_a_bundle_reveals_a_rollback_that_has_lost_only_a_new_domain() -> None:
-    story = Story(1)
+    story = RecoveryScenario(1)
     root = story.root
     story.back_up(root)
     story.declare(root, "lab", story.region.domain)
@@ -424,7 +424,7 @@ def test_a_bundle_reveals_a_rollback_that_has_lost_only_a_new_domain() -> None:
 
 
 def test_an_air_gapped_zone_returns_the_revocation_for_which_it_rejects_its_parent() -> None:
-    story = Story(2)
+    story = RecoveryScenario(2)
     root, region = story.root, story.region
     story.back_up(root, region)
     story.replace(root, region)
@@ -435,7 +435,7 @@ def test_an_air_gapped_zone_returns_the_revocation_for_which_it_rejects_its_pare
 
 
 def test_a_void_stream_stays_void_when_its_domain_id_is_reused_elsewhere() -> None:
-    story = Story()
+    story = RecoveryScenario()
     region, zone = story.region, story.zone
     story.declare(zone, "lab", zone.domain)
     streams = [stream for stream in leader_of(zone).state.streams if stream.domain == "lab"]
@@ -450,7 +450,7 @@ def test_a_void_stream_stays_void_when_its_domain_id_is_reused_elsewhere() -> No
 
 
 def test_an_air_gapped_zone_with_a_void_fork_learns_of_the_revocation() -> None:
-    story = Story(2)
+    story = RecoveryScenario(2)
     root, region, zone = story.fleet.controllers
     story.back_up(region)
     story.disconnect(region)
@@ -467,7 +467,7 @@ def test_an_air_gapped_zone_with_a_void_fork_learns_of_the_revocation() -> None:
 
 
 def test_a_zone_does_not_return_what_a_thief_has_signed_in_the_root_domain() -> None:
-    story = Story()
+    story = RecoveryScenario()
     key = Key(story.root.domain, "policies/p", POLICY)
     story.forge(story.region, story.zone, key, policy_pb2.PolicySpec(version="forged"))
 
@@ -477,7 +477,7 @@ def test_a_zone_does_not_return_what_a_thief_has_signed_in_the_root_domain() -> 
 
 
 def test_a_stolen_region_cannot_disconnect_its_zone_with_an_id_collision() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
     grant = facts_pb2.KeyGrant(controller=root.name, domain=zone.domain)
     story.forge(region, root, Key(zone.domain, f"controllers/{root.name}", KEY_GRANT), grant)
@@ -488,7 +488,7 @@ def test_a_stolen_region_cannot_disconnect_its_zone_with_an_id_collision() -> No
 
 
 def test_a_zone_recovers_its_declaration_from_a_stream_that_a_thief_has_forked() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
     key, genuine = Key(zone.domain, "policies/p", POLICY), policy_pb2.PolicySpec(version="genuine")
     story.disconnect(zone)
@@ -501,7 +501,7 @@ def test_a_zone_recovers_its_declaration_from_a_stream_that_a_thief_has_forked()
 
 
 def test_a_domain_that_was_declared_with_a_voided_planned_key_can_be_created_again() -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
     story.submit(region, partial(grant_key, child=zone))
     story.declare(zone, "lab", zone.domain)
@@ -518,7 +518,7 @@ def test_a_domain_that_was_declared_with_a_voided_planned_key_can_be_created_aga
 @pytest.mark.parametrize("air_gapped", [(), (1, 2)])
 @pytest.mark.parametrize("claim", ["parent", "parent at the zone", "controller", "record"])
 def test_an_invented_id_collision_ends_with_the_replacement(claim: str, air_gapped: tuple[int, ...]) -> None:
-    story = Story(*air_gapped)
+    story = RecoveryScenario(*air_gapped)
     root, region, zone = story.fleet.controllers
     story.declare(zone, "rack", zone.domain)
     victim, link = (root, region) if claim in ("parent", "controller") else (zone, zone)
@@ -545,7 +545,7 @@ def test_an_invented_id_collision_ends_with_the_replacement(claim: str, air_gapp
 
 @pytest.mark.parametrize("air_gapped", [(), (1,)])
 def test_a_genuine_id_collision_outlasts_a_replacement(air_gapped: tuple[int, ...]) -> None:
-    story = Story(*air_gapped)
+    story = RecoveryScenario(*air_gapped)
     root, region, zone = story.fleet.controllers
     story.disconnect(region)
     story.declare(zone, "rack", zone.domain)
@@ -563,7 +563,7 @@ def test_a_genuine_id_collision_outlasts_a_replacement(air_gapped: tuple[int, ..
 
 @pytest.mark.parametrize("air_gapped", [(), (2,)])
 def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[int, ...]) -> None:
-    story = Story(*air_gapped)
+    story = RecoveryScenario(*air_gapped)
     region, zone, backups = story.region, story.zone, story.fleet.backups
     story.disconnect(region, zone)
     for name in ("pruned", "kept"):
@@ -582,7 +582,7 @@ def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[in
 
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_key(is_revoked: bool) -> None:
-    story = Story()
+    story = RecoveryScenario()
     root, region, zone = story.fleet.controllers
 
     def revoke(proposal: Proposal) -> None:

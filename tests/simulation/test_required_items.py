@@ -11,8 +11,8 @@ from tests.simulation.attention import follow_attention_items, retire
 from tests.simulation.disasters.administrator import Administrator
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Fleet, leader_of
-from tests.simulation.moving import Moving
-from tests.simulation.run import come_to_rest
+from tests.simulation.moving import SiteMove
+from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
 PROBES = "controller.features.attention.probes"
@@ -61,7 +61,7 @@ def test_a_site_under_a_retired_parent_is_rebuilt_only_if_an_item_asks(is_move_l
         mock.patch("tests.simulation.moving.CANCELLED", 0),
         mock.patch.object(fleet, "may_connect", side_effect=lambda _: not site.has_left),
     ):
-        fleet.moving = Moving(fleet, site, parent)
+        fleet.moving = SiteMove(fleet, site, parent)
         fleet.moving.plan(1_000)
         world.run_until(20_000)
         assert site.has_left
@@ -71,7 +71,7 @@ def test_a_site_under_a_retired_parent_is_rebuilt_only_if_an_item_asks(is_move_l
         leader_of(root).submit(partial(retire, domain=parent.domain), lambda *_: None)
         world.run_until(28_000)
     fleet.healed = True
-    recover = partial(follow_attention_items, fleet, partial(come_to_rest, world, fleet))
+    recover = partial(follow_attention_items, fleet, partial(quiesce, world, fleet))
 
     with mock.patch(f"{PROBES}.local_domain.format_rebuild_advice", return_value=""):
         if is_move_lost:

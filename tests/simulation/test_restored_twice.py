@@ -12,7 +12,7 @@ from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.network import DOWN, UP
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
 #: Time in which connected controllers get in sync, also over slow links.
@@ -54,7 +54,7 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     fleet.network.clear(region.number)
     wait()
     Faults(fleet).heal()
-    come_to_rest(world, fleet)
+    quiesce(world, fleet)
     invariants.check(fleet)
     return fleet
 

@@ -11,7 +11,7 @@ from federation.writes.stream_revocation import decide_revocation
 from tests.simulation.attention import PRINCIPAL, grant_key
 from tests.simulation.fleet import Fleet, leader_of
 from tests.simulation.replica import Decide
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.world import World
 
 
@@ -20,7 +20,7 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
     root, region, _ = fleet.controllers
     fleet.start()
     fleet.healed = True
-    come_to_rest(fleet.world, fleet)
+    quiesce(fleet.world, fleet)
 
     def revoke(proposal: Proposal) -> None:
         body = decide_revocation(proposal.state, region.name, region.domain, "stolen", is_recovering=False)
@@ -28,7 +28,7 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
 
     def run(command: Decide) -> None:
         leader_of(root).submit(command, lambda *_: None)
-        come_to_rest(fleet.world, fleet)
+        quiesce(fleet.world, fleet)
 
     run(revoke)
     backup = fleet.backups.take(region)._replace(incarnation=leader_of(region).identity.incarnation)
@@ -37,7 +37,7 @@ def test_recovery_mode_outlasts_a_second_revocation() -> None:
 
     fleet.backups.restore(region, backup, is_announced=True)
     number = get_restore_number(region.incarnation)
-    come_to_rest(fleet.world, fleet)
+    quiesce(fleet.world, fleet)
 
     assert get_restore_number(leader_of(region).identity.incarnation) >= number
     assert fleet.leaders[leader_of(region)].is_recovering

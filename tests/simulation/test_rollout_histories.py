@@ -46,7 +46,7 @@ SIP, TRIAL, DEFAULTS, RENAMED = (Policy(ROOT, each) for each in ("sip", "trial",
 SITE = Policy(C, "site")
 
 
-class Story(Rollouts):
+class RolloutScenario(Rollouts):
     """A root and three zones with one node each, of which `a` is the canary. Drift correction is on."""
 
     def __init__(self) -> None:
@@ -110,14 +110,14 @@ def restarts(node: Node, key: str = VERSION) -> list[int | None]:
 
 
 @pytest.fixture
-def story() -> Story:
-    story = Story()
+def story() -> RolloutScenario:
+    story = RolloutScenario()
     story.roll_out(SIP, {"sip.version": 1, "sip.password": 2})
     assert story.running() == [1, 1, 1]
     return story
 
 
-def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(story: Story) -> None:
+def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(story: RolloutScenario) -> None:
     """A revision that changes no node is stable at once."""
     story.roll_out(TRIAL, {"sip.version": 1}, priority=1)
     story.users.delete(TRIAL)
@@ -126,7 +126,7 @@ def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(stor
     assert any(each.stable is not each.latest for each in map(story.history, (SIP, TRIAL)))
 
 
-def test_shadowed_revision_waits_for_its_wave(story: Story) -> None:
+def test_shadowed_revision_waits_for_its_wave(story: RolloutScenario) -> None:
     """A step that changes nothing never needs a wave."""
     story.users.override(story.b, {"sip.version": 3})
     story.roll_out(SIP, {"sip.version": CRASHES})
@@ -135,7 +135,7 @@ def test_shadowed_revision_waits_for_its_wave(story: Story) -> None:
     assert story.running() == [CRASHES, 1, 1]
 
 
-def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
+def test_an_unavailable_canary_wave_gains_only_one_node(story: RolloutScenario) -> None:
     """The canary percentage widens until it includes an available node."""
     story.users.strategies[TRIAL.name] = strategy(rollout_pb2.RolloutWave(percent=1), budget=3)
     story.partition(A)
@@ -146,7 +146,7 @@ def test_an_unavailable_canary_wave_gains_only_one_node(story: Story) -> None:
     assert [count_nodes([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves] == [1, 2]
 
 
-def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> None:
+def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: RolloutScenario) -> None:
     """A failed step restores the previous pin."""
     story.borrow_canaries(SIP, TRIAL)
     story.roll_out(SIP, {"sip.password": FALLS_BACK}, staged=False)
@@ -157,7 +157,7 @@ def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: Story) -> N
     AtRest(story).check_finished()
 
 
-def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: Story) -> None:
+def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: RolloutScenario) -> None:
     """A node that is down waits for its wave."""
     story.borrow_canaries(SIP)
     story.a.set_online(False)
@@ -169,7 +169,7 @@ def test_a_broken_node_with_the_only_slot_is_repaired_before_its_wave(story: Sto
     assert story.running() == [2, 2, 2]
 
 
-def test_a_concurrent_edit_that_repeats_earlier_content_becomes_stable(story: Story) -> None:
+def test_a_concurrent_edit_that_repeats_earlier_content_becomes_stable(story: RolloutScenario) -> None:
     """The revision ID is a hash of parent and content."""
     story.roll_out(SITE, {"db.version": 1})
     story.partition(C)
@@ -183,7 +183,7 @@ def test_a_concurrent_edit_that_repeats_earlier_content_becomes_stable(story: St
     assert story.running(component="db") == [0, 0, 2]
 
 
-def test_removing_the_strategy_does_not_unstage_a_concurrent_edit(story: Story) -> None:
+def test_removing_the_strategy_does_not_unstage_a_concurrent_edit(story: RolloutScenario) -> None:
     """Removing the strategy applies immediately."""
     story.users.add_node(C, CANARY)
     story.roll_out(SITE, {"db.version": 1})
@@ -194,7 +194,7 @@ def test_removing_the_strategy_does_not_unstage_a_concurrent_edit(story: Story) 
     assert story.running(component="db") == [0, 0, 1, CRASHES]
 
 
-def test_removing_the_strategy_does_not_unstage_a_concurrent_deletion(story: Story) -> None:
+def test_removing_the_strategy_does_not_unstage_a_concurrent_deletion(story: RolloutScenario) -> None:
     """A deleted policy takes its strategy from the edit that lost against the deletion."""
     story.users.add_node(C, CANARY)
     story.roll_out(SITE, {"sip.version": 2})
@@ -207,7 +207,7 @@ def test_removing_the_strategy_does_not_unstage_a_concurrent_deletion(story: Sto
     assert story.running() == [1, 1, 1, 1]
 
 
-def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: Story) -> None:
+def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: RolloutScenario) -> None:
     """An abort is always final."""
     story.users.strategies[TRIAL.name] = strategy(budget=3, on_failure="abort")
     for node in (story.a, story.c):
@@ -223,7 +223,7 @@ def test_an_abort_that_races_with_the_promotion_is_only_a_pause(story: Story) ->
     assert AtRest(story).statuses[TRIAL.name].state == rollout_pb2.ROLLOUT_STATE_PAUSED
 
 
-def test_an_unrelated_pause_does_not_block_a_deletion(story: Story) -> None:
+def test_an_unrelated_pause_does_not_block_a_deletion(story: RolloutScenario) -> None:
     """A node waits for other policies before it leaves a deleted one."""
     story.roll_out(TRIAL, {"sip.version": 2})
     story.users.edit(SIP, {"sip.password": 3})
@@ -233,7 +233,7 @@ def test_an_unrelated_pause_does_not_block_a_deletion(story: Story) -> None:
     assert story.running() == [1, 1, 1]
 
 
-def test_an_unstaged_rename_that_awaits_approval_keeps_the_password(story: Story) -> None:
+def test_an_unstaged_rename_that_awaits_approval_keeps_the_password(story: RolloutScenario) -> None:
     """A node waits for other policies before it leaves a deleted one, and `apply` prunes at once."""
     story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 1})
     story.roll_out(SIP, {}, staged=False)
@@ -245,7 +245,7 @@ def test_an_unstaged_rename_that_awaits_approval_keeps_the_password(story: Story
     assert story.running("password") == [2, 2, 2]
 
 
-def test_renamed_policy_is_pruned_only_after_all_nodes_have_the_new_policy(story: Story) -> None:
+def test_renamed_policy_is_pruned_only_after_all_nodes_have_the_new_policy(story: RolloutScenario) -> None:
     """`apply` prunes as soon as the new policy is stable."""
     story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 1})
     story.b.set_online(False)
@@ -263,7 +263,7 @@ def test_renamed_policy_is_pruned_only_after_all_nodes_have_the_new_policy(story
     assert restarts(story.b, "password") == [2, 2]
 
 
-def test_node_that_joins_during_a_pause_and_a_rename_gets_the_stable_revision(story: Story) -> None:
+def test_node_that_joins_during_a_pause_and_a_rename_gets_the_stable_revision(story: RolloutScenario) -> None:
     """New nodes wait for paused or unfinished policies."""
     story.control(SIP, "pause")
     story.partition(A)
@@ -274,7 +274,7 @@ def test_node_that_joins_during_a_pause_and_a_rename_gets_the_stable_revision(st
     assert node.restarts == [("sip", {"version": 1, "password": 2})]
 
 
-def test_any_policy_can_lower_a_version(story: Story) -> None:
+def test_any_policy_can_lower_a_version(story: RolloutScenario) -> None:
     """Only the policy that supplied a version may lower it."""
     story.borrow_canaries(SIP, TRIAL, SITE)
     story.users.retag(story.b, "trial")
@@ -288,7 +288,7 @@ def test_any_policy_can_lower_a_version(story: Story) -> None:
     assert story.running() == [1, 1, 1]
 
 
-def test_blocked_downgrade_does_not_block_another_component(story: Story) -> None:
+def test_blocked_downgrade_does_not_block_another_component(story: RolloutScenario) -> None:
     """A guarded component holds back those that change with it."""
     story.users.publish_irreversible_releases()
     story.settle()
@@ -299,7 +299,7 @@ def test_blocked_downgrade_does_not_block_another_component(story: Story) -> Non
     assert (story.running(), story.running(component="db")) == ([IRREVERSIBLE_REASON] * 3, [2, 3, 2])
 
 
-def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: Story) -> None:
+def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: RolloutScenario) -> None:
     """There are no pins: a node runs current in its wave, and otherwise stable."""
     story.users.edit(SIP, {"sip.version": 2})
     story.run_until(lambda: story.running().count(2) == 2)
@@ -307,7 +307,7 @@ def test_an_edit_during_a_rollout_restarts_an_updated_node_once(story: Story) ->
     assert sorted(map(restarts, (story.b, story.c)), key=len) == [[1, 3], [1, 2, 3]]
 
 
-def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: Story) -> None:
+def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: RolloutScenario) -> None:
     """There is no rule 2."""
     story.roll_out(SIP, {"sip.version": CRASHES})
     story.users.control(SIP, "abort")
@@ -316,7 +316,7 @@ def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: Story
     assert restarts(story.a) == [1, CRASHES, 1]
 
 
-def test_new_tag_does_not_assign_a_paused_revision(story: Story) -> None:
+def test_new_tag_does_not_assign_a_paused_revision(story: RolloutScenario) -> None:
     """A retagged node keeps its pins."""
     story.roll_out(DEFAULTS, {"sip.version": 3})
     story.users.retag(story.b, "trial")
@@ -326,7 +326,7 @@ def test_new_tag_does_not_assign_a_paused_revision(story: Story) -> None:
     assert (restarts(story.a), restarts(story.b)) == ([1, 3], [1, CRASHES])
 
 
-def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None:
+def test_a_moved_node_does_not_return_to_an_older_revision(story: RolloutScenario) -> None:
     """A move does not wait for the destination."""
     story.roll_out(DEFAULTS, {"sip.version": 1}, staged=False)
     advance, destination = RunApplier.advance, story.replica(B).state.controller
@@ -345,7 +345,7 @@ def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None
     assert restarts(story.a) == [1, 2, 3]
 
 
-def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(story: Story) -> None:
+def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(story: RolloutScenario) -> None:
     """A node's last report shows that a revert changes nothing, although the node is installing another version."""
     story.borrow_canaries(SIP)
     story.a.set_online(False)
@@ -359,7 +359,7 @@ def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(st
     AtRest(story).check()
 
 
-def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: Story) -> None:
+def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: RolloutScenario) -> None:
     """The expiry promotes the job, so a retry starts it with all waves open."""
     for node in story.nodes.values():
         node.set_online(False)
@@ -375,7 +375,7 @@ def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: Story) -
     assert not story.b.commands
 
 
-def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
+def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: RolloutScenario) -> None:
     """The engine starts a repair without checking that the node still needs one."""
     story.borrow_canaries(SIP)
     story.a.set_online(False)
@@ -391,7 +391,7 @@ def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: Story)
     assert story.running() == [CRASHES, 2, 1]
 
 
-def test_rollout_over_its_reduced_budget_reports_why_it_is_waiting(story: Story) -> None:
+def test_rollout_over_its_reduced_budget_reports_why_it_is_waiting(story: RolloutScenario) -> None:
     """Zones ask for no slots while the budget is exceeded, so the root sees no shortage."""
     story.users.strategies[TRIAL.name] = strategy(budget=2, max_failures=3)
     story.roll_out(TRIAL, {"sip.version": CRASHES})
@@ -399,7 +399,7 @@ def test_rollout_over_its_reduced_budget_reports_why_it_is_waiting(story: Story)
     assert "budget is exhausted by nodes that are down" in AtRest(story).statuses[TRIAL.name].reason
 
 
-def test_a_zone_rolls_back_without_its_master_of_record(story: Story) -> None:
+def test_a_zone_rolls_back_without_its_master_of_record(story: RolloutScenario) -> None:
     """Only a master-of-record follows steps and applies `onFailure`."""
     story.users.strategies[SIP.name] = strategy(on_failure="abort")
     story.a.set_online(False)
@@ -418,7 +418,7 @@ def test_a_zone_rolls_back_without_its_master_of_record(story: Story) -> None:
 
 @pytest.mark.parametrize(("version", "is_pinned"), [(1, True), (2, False)])
 def test_zone_without_its_master_of_record_runs_only_steps_that_need_no_slot(
-    story: Story, version: int, is_pinned: bool
+    story: RolloutScenario, version: int, is_pinned: bool
 ) -> None:
     """Only a master-of-record takes steps, and it spends slots on nodes that it cannot reach."""
     story.users.strategies[TRIAL.name] = strategy()
@@ -435,7 +435,7 @@ def test_zone_without_its_master_of_record_runs_only_steps_that_need_no_slot(
     AtRest(story).check_finished()
 
 
-def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story) -> None:
+def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: RolloutScenario) -> None:
     """A master-of-record follows nodes that it cannot see."""
     story.users.strategies[SITE.name] = strategy()
     story.users.strategies[SITE.name].soak_time.FromSeconds(5)
@@ -449,7 +449,7 @@ def test_a_canary_does_not_soak_on_a_report_from_before_a_partition(story: Story
     AtRest(story).check_finished()
 
 
-def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rollback(story: Story) -> None:
+def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rollback(story: RolloutScenario) -> None:
     story.users.require_approval(B)
     story.roll_out(SIP, {"sip.version": 2})
     story.roll_out(SIP, {"sip.version": CRASHES})
@@ -460,7 +460,7 @@ def test_a_requirement_in_a_zone_affects_neither_an_upstream_rollout_nor_its_rol
     AtRest(story).check()
 
 
-def test_repair_by_another_policy_redelivers_the_rolled_back_components(story: Story) -> None:
+def test_repair_by_another_policy_redelivers_the_rolled_back_components(story: RolloutScenario) -> None:
     """Only the policy of a failed step delivers its other components again."""
     story.roll_out(SIP, {"sip.version": 2, "db.version": CRASHES})
     assert story.running() == [1, 1, 1]
@@ -469,7 +469,7 @@ def test_repair_by_another_policy_redelivers_the_rolled_back_components(story: S
     assert story.a.components["sip"].values[VERSION] == 2
 
 
-def add_pilot(story: Story) -> Node:
+def add_pilot(story: RolloutScenario) -> Node:
     """Adds a second wave to `SIP`, and returns its only node, which is in the canary's zone."""
     story.users.strategies[SIP.name] = strategy(CANARY_WAVE, PILOT_WAVE, budget=3)
     story.users.edit(SIP, {}, staged=True)
@@ -478,7 +478,7 @@ def add_pilot(story: Story) -> Node:
     return pilot
 
 
-def test_a_pilot_that_returns_to_a_closed_window_holds_the_promotion(story: Story) -> None:
+def test_a_pilot_that_returns_to_a_closed_window_holds_the_promotion(story: RolloutScenario) -> None:
     """Only the latest open wave can be held by waiting nodes."""
     pilot = add_pilot(story)
     story.users.set_node_window(pilot, 20)
@@ -500,7 +500,7 @@ def test_a_pilot_that_returns_to_a_closed_window_holds_the_promotion(story: Stor
     AtRest(story).check_finished()
 
 
-def test_a_pilot_that_awaits_its_rollback_holds_the_wave_of_the_next_revision(story: Story) -> None:
+def test_a_pilot_that_awaits_its_rollback_holds_the_wave_of_the_next_revision(story: RolloutScenario) -> None:
     """A node that is due for a rollback is not waiting, although the next revision changes it."""
     pilot = add_pilot(story)
     story.users.edit(SIP, {"sip.version": 2})
@@ -518,7 +518,7 @@ def test_a_pilot_that_awaits_its_rollback_holds_the_wave_of_the_next_revision(st
     AtRest(story).check_finished()
 
 
-def test_a_rollout_that_skips_its_waves_does_not_advise_skipping_them(story: Story) -> None:
+def test_a_rollout_that_skips_its_waves_does_not_advise_skipping_them(story: RolloutScenario) -> None:
     """The advice for a waiting wave does not depend on the revision."""
     first_revision = AtRest(story).statuses[SIP.name].revision
     story.roll_out(SIP, {"sip.version": 2})
@@ -532,7 +532,7 @@ def test_a_rollout_that_skips_its_waves_does_not_advise_skipping_them(story: Sto
     assert "--skip-waves" not in reason
 
 
-def test_a_removal_waits_for_its_canary_and_is_undone_by_an_abort(story: Story) -> None:
+def test_a_removal_waits_for_its_canary_and_is_undone_by_an_abort(story: RolloutScenario) -> None:
     """A removal has no version, so it needs no step."""
     story.roll_out(SIP, {f"{APPLICATION}.version": 1})
     story.users.freeze(B, 10)
@@ -547,7 +547,7 @@ def test_a_removal_waits_for_its_canary_and_is_undone_by_an_abort(story: Story) 
     assert story.running(component=APPLICATION) == [1, 1, 1]
 
 
-def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(story: Story) -> None:
+def test_a_freeze_that_overtakes_a_step_does_not_fail_the_release(story: RolloutScenario) -> None:
     """A step times out although the controller itself withholds its spec."""
     story.users.strategies[SIP.name] = strategy(CANARY_WAVE, on_failure="abort")
     story.users.edit(SIP, {"sip.version": 2}, staged=True)

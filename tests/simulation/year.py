@@ -26,12 +26,12 @@ from tests.simulation.backups import Backup
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Replica
 from tests.simulation.retention import Retention
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
 MONTHS, DAYS_A_MONTH = 12, 30
@@ -63,7 +63,7 @@ MAX_SKEW_MS = 2_000
 MAX_EVENTS = 500_000
 
 
-def play_year(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_year(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the year of one seed, and returns its numbers. Raises `InvariantViolated`."""
     gc.disable()
     try:
@@ -89,7 +89,7 @@ class Year:
         #: Size of each controller's state at the end of the first quarter.
         self._sizes: dict[str, int] = {}
 
-    def play(self) -> Figures:
+    def play(self) -> Statistics:
         """Simulates the year, and returns its numbers. Raises `InvariantViolated`."""
         self._fleet.start()
         backup = None
@@ -140,7 +140,7 @@ class Year:
     def _look_back(self, month: int) -> None:
         """Ends all faults, checks everything, and removes old events."""
         self._faults.heal()
-        come_to_rest(self._world, self._fleet)
+        quiesce(self._world, self._fleet)
         self._world.trace(f"month {month} is over")
         invariants.check(self._fleet)
         for controller in self._fleet.controllers:

@@ -8,7 +8,7 @@ import click
 ANY = "\0"
 
 
-def misused(command: click.Command, arguments: list[str]) -> str | None:
+def find_unknown_word(command: click.Command, arguments: list[str]) -> str | None:
     """Returns the first word that is no command or option of the program, or None if all are."""
     # With resilient parsing, an unknown command is None and no error.
     context = click.Context(command, resilient_parsing=True)

@@ -64,7 +64,7 @@ class SmallDisk:
         subprocess.run(["mount", *options, what, str(self.path)], check=True, capture_output=True)
 
 
-def may_mount(directory: Path) -> bool:
+def can_mount(directory: Path) -> bool:
     """Returns whether this machine allows the mount."""
     try:
         with SmallDisk(directory / "try", MIB):
@@ -73,13 +73,13 @@ def may_mount(directory: Path) -> bool:
         return False
 
 
-def refuse_writes(pid: int) -> None:
+def fail_writes(pid: int) -> None:
     """Makes every write of a process to a file fail, as with a disk error or a quota."""
     _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
 
 
 def allow_writes(pid: int) -> None:
-    """Reverts `refuse_writes`."""
+    """Reverts `fail_writes`."""
     _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))

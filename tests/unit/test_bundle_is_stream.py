@@ -32,7 +32,7 @@ from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER, signer_of
 from tests.simulation.mix import SHARES
-from tests.simulation.run import play
+from tests.simulation.run import simulate_fleet
 from tests.support.examples import seeds
 
 NOW_MS = 1_900_000_000_000
@@ -62,7 +62,7 @@ class AnyKey:
         return True
 
 
-def replayed(controller: Controller, commits: int | None = None) -> FederationState:
+def replay_log(controller: Controller, commits: int | None = None) -> FederationState:
     state = FederationState(controller.name, VERIFIER, ROOT_KEY.public_key)
     for data in controller.log.data[:commits]:
         commit = controller.parse(data)
@@ -77,7 +77,7 @@ def scope_of(parent: Controller, child: Controller, state: FederationState) -> L
 
 
 def by_link(parent: Controller, child: Controller) -> FederationState:
-    observer, state = Observer(child.domain), replayed(parent)
+    observer, state = Observer(child.domain), replay_log(parent)
     scope = scope_of(parent, child, state)
     for data in parent.log.data:
         for run in parent.parse(data).runs:
@@ -99,9 +99,9 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
     files: list[bytes] = []
     held: dict[StreamId, int] = {}
     for moment in (*moments, size):
-        state = replayed(parent, moment)
-        runs = selected(parent, state, scope_of(parent, child, state), held, chance)
-        files += written(runs, directory, chance)
+        state = replay_log(parent, moment)
+        runs = select_for_bundle(parent, state, scope_of(parent, child, state), held, chance)
+        files += write_bundles(runs, directory, chance)
         for run in runs:
             held[stream_from_message(run.stream)] = run.seal.sequence
     carried = files + chance.choices(files, k=2)
@@ -113,7 +113,7 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
     return observer.state
 
 
-def selected(
+def select_for_bundle(
     parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], chance: random.Random
 ) -> list[event_pb2.Run]:
     selection = BundleSelection(state, scope.is_sent, held)
@@ -126,7 +126,7 @@ def selected(
     return runs
 
 
-def written(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Random) -> list[bytes]:
+def write_bundles(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Random) -> list[bytes]:
     """Real files, each of some consecutive runs."""
     files: list[bytes] = []
     rest = list(runs)
@@ -178,7 +178,7 @@ def left_behind(state: FederationState) -> dict[str, Any]:
     }
 
 
-def compared(fleet: Fleet, chance: random.Random, directory: Path) -> int:
+def compare_bundle_with_stream(fleet: Fleet, chance: random.Random, directory: Path) -> int:
     """Compares both ways for some children of a fleet; how many there were."""
     children = [c for c in fleet.controllers if c.parent is not None]
     for child in chance.sample(children, min(2, len(children))):
@@ -197,12 +197,12 @@ def play_append_only(seed: int, monkeypatch: pytest.MonkeyPatch) -> Fleet:
     """
     for kind in ("restore", "rollback", "revocation", "void-since", "retirement", "move"):
         monkeypatch.setitem(SHARES, kind, 0.0)
-    return play(seed)
+    return simulate_fleet(seed)
 
 
 @seeds(5, thorough=20)
 def test_bundles_and_links_produce_the_same_state(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert compared(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
+    assert compare_bundle_with_stream(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -227,4 +227,4 @@ def test_the_comparison_finds_a_planted_bug(
 
         monkeypatch.setattr(BundleSelection, "__init__", cut_short)
     with pytest.raises(AssertionError):
-        compared(play_append_only(0, monkeypatch), random.Random(0), tmp_path)
+        compare_bundle_with_stream(play_append_only(0, monkeypatch), random.Random(0), tmp_path)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.command_lines import misused
-from tests.support.processes.operator_shell import commands_on
+from tests.support.command_lines import find_unknown_word
+from tests.support.processes.operator_shell import read_shell_blocks
 from tools.docs import errors, log_lines
 from tools.docs.commands import PROGRAMS
 from tools.docs.sources import DOCS, ROOT, explanations
@@ -88,7 +88,7 @@ def test_systemd_units_use_valid_options() -> None:
     for line in re.findall(r"^ExecStart(?:Pre)?=(.*)$", texts, re.MULTILINE):
         program, *arguments = shlex.split(line.rstrip("\\"))
         command = PROGRAMS.get(Path(program).name)
-        assert command is None or misused(command, arguments) is None, line
+        assert command is None or find_unknown_word(command, arguments) is None, line
 
 
 def test_documented_commands_exist() -> None:
@@ -103,16 +103,16 @@ def test_documented_commands_exist() -> None:
         if program == "make":
             assert words[1] in targets, line
         elif program in PROGRAMS:
-            assert misused(PROGRAMS[program], words[1:]) is None, line
+            assert find_unknown_word(PROGRAMS[program], words[1:]) is None, line
 
 
 def test_the_production_guide_leads_to_the_first_node_in_six_commands() -> None:
     """Counts every command after package installation, including each command in a pipeline."""
     page = "deploy/controllers.md"
-    [packages] = commands_on(f"{page}#install-the-packages")
+    [packages] = read_shell_blocks(f"{page}#install-the-packages")
     assert "souverix-controller " not in packages
-    *steps, check = commands_on(f"{page}#start-the-controllers-and-the-first-node")
-    assert commands_on(page)[:2] == [packages, steps[0]]
+    *steps, check = read_shell_blocks(f"{page}#start-the-controllers-and-the-first-node")
+    assert read_shell_blocks(page)[:2] == [packages, steps[0]]
     script = "".join(steps)
     commands = re.split(r"\s*(?:[\n|;&`]|\$\()+\s*", script.replace("\\\n", "").strip())
     assert len(commands) <= 6, commands

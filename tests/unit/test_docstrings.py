@@ -30,7 +30,7 @@ def public_functions(scope: ast.Module | ast.ClassDef) -> Iterator[Function]:
                 yield node
 
 
-def raised(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
+def raised_names(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
     """Yields the names in the `raise` statements of a node's own code, except those that this code catches."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, Function | ast.ClassDef):
@@ -38,7 +38,7 @@ def raised(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
         caught = ""
         if isinstance(node, ast.Try) and child in node.body:
             caught = " ".join(ast.unparse(each.type) for each in node.handlers if each.type)
-        names = list(raised(child, factories))
+        names = list(raised_names(child, factories))
         if isinstance(child, ast.Raise) and child.exc is not None:
             name = ast.unparse(child.exc).partition("(")[0].rpartition(".")[2]
             names.append(factories.get(name, name))
@@ -66,7 +66,7 @@ def unnamed_errors(module: ast.Module, bases: Mapping[str, str]) -> Iterator[tup
     }
     for function in public_functions(module):
         docstring = ast.get_docstring(function) or ""
-        for name in sorted(set(raised(function, factories)) - PROGRAMMING_ERRORS):
+        for name in sorted(set(raised_names(function, factories)) - PROGRAMMING_ERRORS):
             is_class = name[0].isupper() and name != "Exception"
             if not (is_named(name, docstring, bases) if is_class else "raises" in docstring.lower()):
                 yield function, name

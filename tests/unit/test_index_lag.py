@@ -20,9 +20,9 @@ from souverix.console.app import Console, Renderer
 from souverix.index_lag import PENDING_NODES_METADATA
 from souverix.v1 import advice_pb2, artifact_pb2, attention_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.metrics.gauged import gauging
+from tests.unit.controller.features.metrics.gauged import record_gauges
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.waiting import until
 
 POLICY = f"domains/{ROOT}/policies/p1"
@@ -49,7 +49,7 @@ REQUEST_FIELDS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with tree_in(tmp_path / "tree") as tree:
+    async with run_controller_tree(tmp_path / "tree") as tree:
         root = tree.add(ROOT)
         await tree.start()
         await root.create_node("n1")
@@ -157,7 +157,7 @@ async def test_advice_attention_and_metrics_are_marked(root: Controller, tmp_pat
         reply = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
         return bool(reply.complete)
 
-    async with gauging(root, tmp_path) as telemetry:
+    async with record_gauges(root, tmp_path) as telemetry:
         read_gauge = telemetry.gauges[catalogue.NODES_PENDING.name]
         with stalled_index(root):
             await root.create_node("n2")

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tools.benchmarks.report import line, say
+from tools.benchmarks.report import print_progress, to_json_line
 
 #: All benchmarks in the order in which they run: name -> module with `run`.
 BENCHMARKS = {
@@ -34,14 +34,14 @@ def main(arguments: Sequence[str]) -> int:
     """Runs the named benchmarks, by default all. Returns the exit code."""
     unknown = [name for name in arguments if name not in BENCHMARKS]
     if unknown:
-        say(f"no benchmark is named {unknown[0]!r}; there are {', '.join(BENCHMARKS)}")
+        print_progress(f"no benchmark is named {unknown[0]!r}; there are {', '.join(BENCHMARKS)}")
         return 2
     for name in arguments or BENCHMARKS:
         began_s = time.monotonic()
-        say(f"{name}: begins")
+        print_progress(f"{name}: begins")
         result = importlib.import_module(BENCHMARKS[name]).run()
-        say(f"{name}: took {time.monotonic() - began_s:.0f} s")
-        print(line(result), flush=True)
+        print_progress(f"{name}: took {time.monotonic() - began_s:.0f} s")
+        print(to_json_line(result), flush=True)
     return 0
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tools.benchmarks import __main__ as benchmarks
-from tools.benchmarks.report import line, rounded, say
+from tools.benchmarks.report import print_progress, rounded, to_json_line
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -62,14 +62,14 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(f"unknown: {', '.join(sorted(unknown))}" if unknown else "--pairs is at least 1")
     with tempfile.TemporaryDirectory(prefix="souverix-against-") as path:
         earlier = Path(path) / "build"
-        say(f"{options.commit}: is built")
+        print_progress(f"{options.commit}: is built")
         subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
         subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
         if options.same_code:
             shutil.copytree(ROOT / _CODE, earlier / _CODE, dirs_exist_ok=True)
         subprocess.run(["make", "setup", "tools"], cwd=earlier, check=True, stdout=sys.stderr)
         for name in options.name or benchmarks.BENCHMARKS:
-            print(line(compare(name, earlier, options.pairs)), flush=True)
+            print(to_json_line(compare(name, earlier, options.pairs)), flush=True)
     return 0
 
 
@@ -78,7 +78,7 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
     now: list[Run] = []
     before: list[Run] = []
     for number in range(1, pairs + 1):
-        say(f"{name}: pair {number} of {pairs}")
+        print_progress(f"{name}: pair {number} of {pairs}")
         # The order changes, so that a machine that becomes slower affects both builds.
         for build in (ROOT, earlier) if number % 2 else (earlier, ROOT):
             (now if build is ROOT else before).append(run(name, build))

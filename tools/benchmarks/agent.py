@@ -19,7 +19,7 @@ from typing import Any
 from controller.config.sections import AgentsSection
 from tools.benchmarks.bare_streams import ANSWER, bare_server
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -76,7 +76,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
             federation.start_agent(ZONE, f"n{number}", server=link.endpoint) for number, link in enumerate(links[1:])
         ]
         updates = _start_updates(federation)
-        say(f"agent: {RUNS} agents settle for {SETTLE_S:g} s, and are measured for {MEASURED_S:g}")
+        print_progress(f"agent: {RUNS} agents settle for {SETTLE_S:g} s, and are measured for {MEASURED_S:g}")
         await asyncio.sleep(SETTLE_S)
         before = [_traffic_bytes(link) for link in links]
         await asyncio.sleep(MEASURED_S)
@@ -84,7 +84,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
         bare_daily, *daily = (
             (end - begin) * DAY_S / MEASURED_S / 1e6 for begin, end in zip(before, after, strict=True)
         )
-        return report(
+        return build_report(
             "agent",
             "MiB",
             [_resident_mib(agent) for agent in agents],

@@ -13,7 +13,7 @@ from typing import Any
 from souverix.v1 import attention_pb2, policy_pb2
 from tools.benchmarks.deployment import Deployment, cpu_s
 from tools.benchmarks.recorded_fleet import DOMAIN, count_nodes, recorded_fleet
-from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.report import print_progress, run_from_command_line, single_run
 from tools.benchmarks.resident import resident_mib
 
 NODES = 100_000
@@ -39,7 +39,7 @@ def run(nodes: int = NODES) -> dict[str, Any]:
         if _wait_until_covered(deployment, before, began_s + START_LIMIT_S) != before:
             raise RuntimeError(f"the queue does not cover {before} drifting nodes after the start")
         start_s = time.monotonic() - began_s
-        say(f"attention: covers {before} nodes after {start_s:.0f} s; now the policy")
+        print_progress(f"attention: covers {before} nodes after {start_s:.0f} s; now the policy")
         spec = policy_pb2.PolicySpec(version="v1", enforced=True)
         spec.components["gateway"].target_version = "1.5.9"
         began_s, before_cpu_s = time.monotonic(), cpu_s(controller)

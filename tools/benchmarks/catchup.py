@@ -15,10 +15,19 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from souverix.v1 import controller_pb2
-from tools.benchmarks.cut_off_zone import REGION, ZONE, cut_off, holds, plans, region_from_before, start_zone, wanted_of
+from tools.benchmarks.cut_off_zone import (
+    REGION,
+    ZONE,
+    has_applied,
+    plans,
+    prepare_partitioned_zone,
+    region_from_before,
+    start_zone,
+    zone_stream_heads,
+)
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
-from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.resident import cost
 from tools.benchmarks.workload import values
 from tools.benchmarks.zone_log import ZoneLogWriter
@@ -56,7 +65,7 @@ def run() -> dict[str, Any]:
             BenchmarkFederation(directory / "federation", plans("manual"), setup=Setup.OFFLINE_CA) as federation,
             BareEtcds(directory / "bare", ["source", "target"]) as bare,
         ):
-            written = cut_off(federation, EVENTS)
+            written = prepare_partitioned_zone(federation, EVENTS)
             start_zone(federation)
             asyncio.run(fill(bare.endpoint("source"), values(MIRRORED)))
             for number in range(RUNS):
@@ -64,8 +73,8 @@ def run() -> dict[str, Any]:
                 mirrored.append(
                     asyncio.run(mirror_rate(bare.endpoint("source"), bare.endpoint("target"), MIRRORED, f"run{number}"))
                 )
-                say(f"catchup: {runs[-1][0]:,.0f} events/s, make-mirror {mirrored[-1]:,.0f}")
-    return report(
+                print_progress(f"catchup: {runs[-1][0]:,.0f} events/s, make-mirror {mirrored[-1]:,.0f}")
+    return build_report(
         "catchup",
         "events/s",
         [each.events_per_s for each in runs],
@@ -79,14 +88,14 @@ def run() -> dict[str, Any]:
 
 def catch_up(federation: LocalFederation, written: ZoneLogWriter) -> CatchUp:
     """Lets a region without any of the events receive them."""
-    wanted = wanted_of(federation, written)
+    wanted = zone_stream_heads(federation, written)
     with region_from_before(federation), federation.channel(ZONE) as zone, federation.channel(REGION) as region:
         stub = Stub(region)
         stub.ListStreams(controller_pb2.ListStreamsRequest(domain=ZONE))
         pid = federation.processes[f"{REGION}/r1"].pid
         began_s, began_cpu_s = time.perf_counter(), cost(pid).cpu_s
         syncing = Stub(zone).SyncNow(controller_pb2.SyncNowRequest())
-        while not holds(stub, wanted):
+        while not has_applied(stub, wanted):
             if time.perf_counter() - began_s > RUN_TIMEOUT_S:
                 raise TimeoutError(f"{REGION} has not caught up; {federation.last_lines(REGION)}")
             time.sleep(POLL_S)

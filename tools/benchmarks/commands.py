@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from souverix.v1 import command_pb2
-from tools.benchmarks.deployment import cpu_s, deployed
+from tools.benchmarks.deployment import cpu_s, create_deployment
 from tools.benchmarks.linked_zone import ASK_S, LinkedZone
-from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.report import print_progress, run_from_command_line, single_run
 from tools.benchmarks.swarm.driver import Swarm
 from tools.lab.layout import DomainPlan
 
@@ -37,7 +37,7 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
     """Returns the figures of the parts."""
     figures: dict[str, float] = {}
     with (
-        deployed([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
+        create_deployment([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
         Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,
     ):
         deployment.start_all()
@@ -45,9 +45,9 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         zone.fill(nodes)
         for part in parts:
             time.sleep(REST_S)
-            say(f"commands: {part}; the controller is process {deployment.controller(DOMAIN).pid}")
+            print_progress(f"commands: {part}; the controller is process {deployment.controller(DOMAIN).pid}")
             found = {f"{part}_{k}": value for k, value in ping(zone, COMMANDS[part]).items()}
-            say(f"commands: {found}")
+            print_progress(f"commands: {found}")
             figures |= found
     return single_run("commands", next(iter(figures)), figures)
 

@@ -14,7 +14,7 @@ from controller.eventlog.etcd.access import EtcdAccess
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Identity, StreamId
 from souverix.v1 import controller_pb2
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.zone_log import ZoneLogWriter, write_zone_log
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -38,7 +38,7 @@ def plans(sync_mode: str, zone_log: str = "etcd") -> list[DomainPlan]:
     ]
 
 
-def cut_off(federation: LocalFederation, events: int) -> ZoneLogWriter:
+def prepare_partitioned_zone(federation: LocalFederation, events: int) -> ZoneLogWriter:
     """Connects zone and region once, writes the zone's events while they are disconnected, and saves the region's
     log. The zone is stopped afterwards.
     """
@@ -47,7 +47,7 @@ def cut_off(federation: LocalFederation, events: int) -> ZoneLogWriter:
         federation.processes[name].stop()
     for name in (f"{REGION}-etcd", f"{REGION}-r1"):
         shutil.copytree(federation.directory / name, federation.directory / f"{name}-before")
-    say(f"the zone writes {events:,} events")
+    print_progress(f"the zone writes {events:,} events")
     return asyncio.run(_write(federation, events))
 
 
@@ -97,7 +97,7 @@ def region_from_before(federation: LocalFederation) -> Iterator[None]:
         federation.processes[f"{REGION}/etcd"].stop()
 
 
-def wanted_of(federation: LocalFederation, written: ZoneLogWriter) -> dict[StreamId, int]:
+def zone_stream_heads(federation: LocalFederation, written: ZoneLogWriter) -> dict[StreamId, int]:
     """Returns the last event of each of the zone's own streams."""
     return {
         stream: held.received
@@ -116,7 +116,7 @@ def applied(stub: Stub) -> dict[StreamName, int]:
     return {(s.stream.controller, s.stream.incarnation, s.stream.lane): s.applied for s in listed.streams}
 
 
-def holds(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
+def has_applied(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
     """Returns whether every stream is in effect up to the given event."""
     try:
         held = applied(stub)

@@ -127,7 +127,9 @@ def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[f
     return [(cpu_s(each) - s) / duration_s for each, s in zip(processes, before_s, strict=True)]
 
 
-def settle(processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float) -> bool:
+def wait_until_idle(
+    processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float
+) -> bool:
     """Waits until the background work of processes has paused for `look_s`. Returns whether that was in time."""
     end_s = time.monotonic() + limit_s
     while time.monotonic() < end_s:
@@ -138,7 +140,9 @@ def settle(processes: Sequence[RunningProcess], idle_cores: Sequence[float], loo
 
 
 @contextmanager
-def deployed(plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()) -> Iterator[Deployment]:
+def create_deployment(
+    plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()
+) -> Iterator[Deployment]:
     """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
     core of the measured controller, and may have as many connections as the system allows.
 

@@ -36,11 +36,11 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Message,
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
-from tools.benchmarks.deployment import cpu_s, settle
+from tools.benchmarks.deployment import cpu_s, wait_until_idle
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S
 from tools.benchmarks.growth.region import Region, start_region
 from tools.benchmarks.growth.simulated_zone import Fact
-from tools.benchmarks.report import line, say, single_run
+from tools.benchmarks.report import print_progress, single_run, to_json_line
 from tools.benchmarks.reports import REGION, RESTING_CORES, SETTLED_S
 from tools.benchmarks.resident import resident_mib
 from tools.benchmarks.swarm.nodes import inventory, node_id
@@ -169,9 +169,9 @@ class _Phases:
 
     def _start_phase(self, name: str) -> _Usage:
         """Waits until the replicas have finished their background work, and returns the usage so far."""
-        if not settle([self._leader, self._standby], [RESTING_CORES] * 2, SETTLED_S, TIMEOUT_S):
+        if not wait_until_idle([self._leader, self._standby], [RESTING_CORES] * 2, SETTLED_S, TIMEOUT_S):
             raise TimeoutError(f"the replicas did not become idle before the {name} phase")
-        say(f"export: {name} phase; the standby is process {self._standby.pid}")
+        print_progress(f"export: {name} phase; the standby is process {self._standby.pid}")
         return self._read_usage()
 
     @contextmanager
@@ -202,7 +202,7 @@ class _Phases:
             yield exporter
         finally:
             exporter.stop()
-            say(exporter.log_path.read_text())
+            print_progress(exporter.log_path.read_text())
 
     def _wait_until_exported(self, topic: _Topic, marker: str) -> None:
         """Creates the node `marker` after all reports, and waits for its record. A watch sends changes in order."""
@@ -301,4 +301,4 @@ if __name__ == "__main__":
     parser.add_argument("--nodes", type=int, default=NODES, help=f"nodes, at least {ZONES}")
     parser.add_argument("--per-s", type=int, default=CHANGES_PER_S, help="node changes per second")
     parser.add_argument("--phase-s", type=float, default=PHASE_S, help="seconds per phase")
-    print(line(run(**vars(parser.parse_args()))), flush=True)
+    print(to_json_line(run(**vars(parser.parse_args()))), flush=True)

@@ -124,7 +124,7 @@ class FleetLogWriter:
         self._state.apply(built.commit.offset, built.commit, built.prepared)
 
 
-def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFacts]) -> int:
+def append_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeFacts]) -> int:
     """Stops a running controller, and appends a fleet to its SQLite log. Returns the number of events."""
     federation.processes[f"{domain}/r1"].stop()
     config = load_config(federation.config_path(domain))

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from souverix.v1 import aspect_names, node_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
 from tools.benchmarks.deployment import Deployment
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.swarm.driver import Swarm
-from tools.benchmarks.swarm.nodes import creation, node_id
+from tools.benchmarks.swarm.nodes import create_node_request, node_id
 
 #: Nodes that connect for the first time at once. It keeps a controller busy, and is no storm.
 FIRST_CONTACTS = 32
@@ -44,14 +44,14 @@ class LinkedZone:
         added = self.swarm.grow(size)
         self.deployment.wait_for_leader(self.domain)
         for at in range(0, len(added), BATCH_ITEMS):
-            items = map(creation, added[at : at + BATCH_ITEMS])
+            items = map(create_node_request, added[at : at + BATCH_ITEMS])
             request = node_pb2.BatchCreateNodesRequest(items=items)
             reply = self.deployment.call(self.domain, request, self.leader)
             check_batches([reply.SerializeToString()])
         began_s = time.monotonic()
         self.swarm.start(added, FIRST_CONTACTS)
         is_full = self.wait_until_linked(began_s)
-        say(f"{self.swarm.counters().live} nodes after {time.monotonic() - began_s:.0f} s")
+        print_progress(f"{self.swarm.counters().live} nodes after {time.monotonic() - began_s:.0f} s")
         return is_full
 
     def fill(self, size: int) -> None:
@@ -69,7 +69,7 @@ class LinkedZone:
                 return False
             if now_s - said_s > SAY_S:
                 said_s = now_s
-                say(f"  after {now_s - began_s:.0f} s: {counters}")
+                print_progress(f"  after {now_s - began_s:.0f} s: {counters}")
         return True
 
     def wait_until_shown_live(self, began_s: float) -> bool:

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import RUNS, line, rounded, say
+from tools.benchmarks.report import RUNS, print_progress, rounded, to_json_line
 from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -67,7 +67,7 @@ esac
 """
 
 
-class Site:
+class ReleaseSite:
     """A zone below a root, with mutual TLS."""
 
     def __init__(self, federation: LocalFederation, link: LinkProxy, directory: Path) -> None:
@@ -143,7 +143,7 @@ class Site:
 
 
 @contextmanager
-def _site() -> Iterator[Site]:
+def _site() -> Iterator[ReleaseSite]:
     plans = [DomainPlan(_ROOT, kind="global", level="global", log="sqlite"), DomainPlan(_ZONE, _ROOT, log="sqlite")]
     with tempfile.TemporaryDirectory(prefix="souverix-next-release-") as scratch:
         federation = BenchmarkFederation(Path(scratch) / "federation", plans, setup=Setup.OFFLINE_CA)
@@ -151,7 +151,7 @@ def _site() -> Iterator[Site]:
             federation.parent_addresses[federation.plan(_ZONE).controller] = [link.endpoint]
             with federation:
                 federation.start_all()
-                site = Site(federation, link, Path(scratch))
+                site = ReleaseSite(federation, link, Path(scratch))
                 site.ctl("set", "domain", _ROOT, "--drift-correction", "correct", "--yes")
                 site.ctl("create", "policy", f"{_ROOT}/releases", "--yes")
                 yield site
@@ -185,7 +185,7 @@ def uplink() -> dict[str, float]:
             site.update(name, second)
             figures[f"{name}_uplink_bytes"] = carried_bytes = site.uplink_bytes - before_bytes
             figures[f"{name}_gzip_bytes"] = gzip_bytes
-            say(f"{name} {second}: {carried_bytes} bytes on the uplink, {gzip_bytes} in gzip")
+            print_progress(f"{name} {second}: {carried_bytes} bytes on the uplink, {gzip_bytes} in gzip")
     carried_bytes = sum(int(figures[f"{name}_uplink_bytes"]) for name in releases)
     return figures | {"uplink_to_gzip": rounded(carried_bytes / sum(sizes))}
 
@@ -286,4 +286,4 @@ def _layout(layers: Mapping[bytes, bytes]) -> dict[str, bytes]:
 if __name__ == "__main__":
     _PARTS = {"uplink": uplink, "memory": memory}
     for _part in sys.argv[1:] or _PARTS:
-        print(line(_PARTS[_part]()), flush=True)
+        print(to_json_line(_PARTS[_part]()), flush=True)

@@ -26,7 +26,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 from tools.benchmarks import next_release
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.report import build_report, print_progress, rounded
 from tools.lab.channels import open_channel
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.processes import find_program, free_port, start_process
@@ -69,11 +69,11 @@ async def _measure() -> dict[str, Any]:
                     taken.append(await _took_s(nodes, partial(fetch, digest, source=source)))
                     carried.append((uplink.reply_bytes - before_bytes) / SIZE_BYTES)
                     baseline.append(await _nginx_s(Path(scratch) / "nginx", nodes, content))
-                    say(
+                    print_progress(
                         f"payload: {taken[-1]:.1f} s, {carried[-1]:.3f} times over the uplink; "
                         f"nginx {baseline[-1]:.1f} s"
                     )
-    return report(
+    return build_report(
         "payload",
         "s",
         taken,

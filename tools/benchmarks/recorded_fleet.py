@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from souverix.v1 import node_pb2
-from tools.benchmarks.deployment import Deployment, deployed
+from tools.benchmarks.deployment import Deployment, create_deployment
 from tools.benchmarks.fleet import fleet
-from tools.benchmarks.fleet_log import give_fleet
+from tools.benchmarks.fleet_log import append_fleet
 from tools.benchmarks.queries import LOOK_S, START_TIMEOUT_S
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.lab.layout import DomainPlan
 
 DOMAIN = "global"
@@ -23,15 +23,15 @@ DOMAIN = "global"
 @contextmanager
 def recorded_fleet(nodes: int) -> Iterator[Deployment]:
     """Runs the controller, and waits until its lists are complete. Raises `RuntimeError` if they lack a node."""
-    with deployed([DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")]) as deployment:
+    with create_deployment([DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")]) as deployment:
         began_s = time.monotonic()
         deployment.start_all()
-        give_fleet(deployment, DOMAIN, fleet(nodes, int(time.time())))
+        append_fleet(deployment, DOMAIN, fleet(nodes, int(time.time())))
         process = deployment.start_controller(DOMAIN)
         deployment.wait_for_leader(DOMAIN, START_TIMEOUT_S)
         if (listed := count_nodes(deployment)) != nodes:
             raise RuntimeError(f"the controller lists {listed} nodes, not {nodes}")
-        say(f"process {process.pid} lists {nodes} nodes after {time.monotonic() - began_s:.0f} s")
+        print_progress(f"process {process.pid} lists {nodes} nodes after {time.monotonic() - began_s:.0f} s")
         yield deployment
 
 

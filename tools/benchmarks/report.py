@@ -41,7 +41,7 @@ class Measure:
         }
 
 
-def report(
+def build_report(
     benchmark: str, unit: str, runs: Sequence[float], baselines: Mapping[str, Sequence[float]], **further: Any
 ) -> dict[str, Any]:
     """Returns the report: the medians of the runs and of each baseline, and the ratio to the first baseline.
@@ -80,10 +80,10 @@ def run_from_command_line(
     options = parser.parse_args()
     if unknown := set(options.part) - set(parts):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
-    print(line(run(options.nodes, options.part or parts)), flush=True)
+    print(to_json_line(run(options.nodes, options.part or parts)), flush=True)
 
 
-def line(result: Mapping[str, Any]) -> str:
+def to_json_line(result: Mapping[str, Any]) -> str:
     """Converts a report to one line of JSON."""
     return json.dumps(result, separators=(", ", ": "))
 
@@ -106,6 +106,6 @@ def rounded(value: float) -> float:
     return round(value, digits)
 
 
-def say(text: str) -> None:
+def print_progress(text: str) -> None:
     """Prints progress to standard error, because standard output has only reports."""
     print(text, file=sys.stderr, flush=True)

@@ -24,9 +24,9 @@ from typing import Any
 import grpc
 
 from souverix.v1 import policy_pb2
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, deployed, settle, used_cores
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, create_deployment, used_cores, wait_until_idle
 from tools.benchmarks.linked_zone import ASK_S, LinkedZone
-from tools.benchmarks.report import percentile, run_from_command_line, say, single_run
+from tools.benchmarks.report import percentile, print_progress, run_from_command_line, single_run
 from tools.benchmarks.swarm.driver import Swarm
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -72,7 +72,7 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
     """Returns the figures of the parts: microseconds of CPU time and bytes for each report, and milliseconds."""
     figures: Figures = {}
     with (
-        deployed(PLANS) as deployment,
+        create_deployment(PLANS) as deployment,
         LinkProxy(deployment.address(REGION)) as uplink,
         Swarm(deployment.certificates, ZONE, deployment.address(ZONE)) as swarm,
     ):
@@ -81,9 +81,9 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         deployment.start_all()
         tree = _Tree(LinkedZone(deployment, ZONE, swarm), uplink, nodes)
         for part in parts:
-            say(f"reports: {part}; the processes are {tree.pids}")
+            print_progress(f"reports: {part}; the processes are {tree.pids}")
             found = {f"{part}_{name}": value for name, value in getattr(tree, part)().items()}
-            say(f"reports: {found}")
+            print_progress(f"reports: {found}")
             figures |= found
         tree.zone.check_reports(range(nodes), at=ROOT)
         figures |= {f"idle_{d}_cores": c for d, c in zip(DOMAINS, tree.idle_cores, strict=True)}
@@ -106,7 +106,7 @@ class _Tree:
         self._wait_until_at_root()
         resting = [RESTING_CORES, RESTING_CORES, RESTING_CORES + RESTING_CORES_A_NODE * nodes]
         self._look_s = self._swarm.whole_intervals_s(SETTLED_S)
-        settle(self._controllers, resting, self._look_s, WAIT_S)
+        wait_until_idle(self._controllers, resting, self._look_s, WAIT_S)
         self.idle_cores = used_cores(self._controllers, self._swarm.whole_intervals_s(IDLE_S))
 
     def steady(self) -> Figures:
@@ -148,7 +148,7 @@ class _Tree:
         self._swarm.report_states(self._nodes, reports, per_s, window)
         self._wait_until_at_root()
         arrived_s = time.monotonic() - began_s
-        if not settle(self._controllers, self.idle_cores, self._look_s, WAIT_S):
+        if not wait_until_idle(self._controllers, self.idle_cores, self._look_s, WAIT_S):
             raise RuntimeError(f"the background work has not ended within {WAIT_S:g} s")
         took_s = time.monotonic() - began_s
         figures = {

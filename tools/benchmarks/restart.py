@@ -12,9 +12,9 @@ from typing import Any
 
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.fleet import fleet
-from tools.benchmarks.fleet_log import give_fleet
+from tools.benchmarks.fleet_log import append_fleet
 from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
-from tools.benchmarks.report import RUNS, report, say
+from tools.benchmarks.report import RUNS, build_report, print_progress
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
@@ -34,19 +34,19 @@ def run() -> dict[str, Any]:
         BenchmarkFederation(Path(path), [plan], setup=Setup.PLAINTEXT) as federation,
     ):
         federation.start_all()
-        events = give_fleet(federation, DOMAIN, fleet(NODES, int(time.time())))
-        say(f"restart: a log of {events:,} events is made")
+        events = append_fleet(federation, DOMAIN, fleet(NODES, int(time.time())))
+        print_progress(f"restart: a log of {events:,} events is made")
         replay_s = _start(federation)
-        say(f"restart: {replay_s:.1f} s from the log alone")
+        print_progress(f"restart: {replay_s:.1f} s from the log alone")
         _wait_until_stored(federation)
         runs = []
         for _ in range(RUNS):
             federation.processes[f"{DOMAIN}/r1"].process.kill()
             federation.processes[f"{DOMAIN}/r1"].process.wait()
             runs.append(_start(federation))
-            say(f"restart: {runs[-1]:.1f} s after a kill")
+            print_progress(f"restart: {runs[-1]:.1f} s after a kill")
     baseline = {"from the log alone": [replay_s]}
-    return report("restart", "s", runs, baseline, target=TARGET_S, events=events, nodes=NODES)
+    return build_report("restart", "s", runs, baseline, target=TARGET_S, events=events, nodes=NODES)
 
 
 def _start(federation: LocalFederation) -> float:

@@ -22,8 +22,15 @@ from typing import Any
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, settle, used_cores
-from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.deployment import (
+    CALL_TIMEOUT_S,
+    Deployment,
+    cpu_s,
+    create_deployment,
+    used_cores,
+    wait_until_idle,
+)
+from tools.benchmarks.report import print_progress, run_from_command_line, single_run
 from tools.lab.layout import DomainPlan
 
 NODES = 1_000
@@ -60,11 +67,11 @@ Figures = dict[str, float]
 def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
     """Returns for each part the milliseconds of CPU time and the events a node, and the seconds that it took."""
     figures: Figures = {}
-    with deployed(PLANS) as deployment:
+    with create_deployment(PLANS) as deployment:
         deployment.start_all()
         tree = _Tree(deployment, nodes // len(ZONES))
         for part in parts:
-            say(f"rollout-levels: {part}; the processes are {tree.pids}")
+            print_progress(f"rollout-levels: {part}; the processes are {tree.pids}")
             figures |= {f"{part}_{name}": value for name, value in tree.roll_out(part).items()}
         figures["idle_cores"] = sum(tree.idle_cores)
     return single_run("rollout-levels", next(iter(figures)), figures)
@@ -145,7 +152,7 @@ class _Tree:
             time.sleep(ASK_S)
 
     def _settle(self, idle_cores: Sequence[float]) -> None:
-        if not settle(self._controllers, idle_cores, SETTLED_S, LIMIT_S):
+        if not wait_until_idle(self._controllers, idle_cores, SETTLED_S, LIMIT_S):
             raise TimeoutError(f"the background work needed more than {LIMIT_S:g} s")
 
     def _count(self, matching: str) -> int:

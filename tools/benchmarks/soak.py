@@ -19,7 +19,7 @@ import grpc
 
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2, policy_pb2
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import line, report
+from tools.benchmarks.report import build_report, to_json_line
 from tools.benchmarks.resident import cost
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
@@ -56,7 +56,7 @@ def run(duration_s: float = DURATION_S) -> dict[str, Any]:
         federation.start_all()
         resident = list(_samples(link, federation, duration_s))
     settled, ended = resident[int(len(resident) * SETTLED)], resident[-1]
-    return report(
+    return build_report(
         "soak",
         "MiB of both controllers at the end",
         [sum(ended) / 1024**2],
@@ -123,4 +123,4 @@ def _is_linked(client: Clients) -> bool:
 
 
 if __name__ == "__main__":
-    print(line(run(float(sys.argv[1]) if len(sys.argv) > 1 else DURATION_S)), flush=True)
+    print(to_json_line(run(float(sys.argv[1]) if len(sys.argv) > 1 else DURATION_S)), flush=True)

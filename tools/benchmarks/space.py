@@ -34,7 +34,7 @@ from souverix.node.storage.statedir import Database, open_in_memory
 from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
-from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.report import build_report, print_progress, rounded
 from tools.benchmarks.workload import actual_state
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -154,12 +154,12 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
     looks = [event for node in nodes for event in node.found]
     await put_rate(bare, looks, 64)
     plain = await _stored_bytes(bare, b"put/", prefix_end(b"put/"), len(looks))
-    say(f"space: {len(looks)} looks found {changes} changes, and made {reports} reports")
+    print_progress(f"space: {len(looks)} looks found {changes} changes, and made {reports} reports")
 
     def gb_a_year(size_bytes: int) -> float:
         return size_bytes * (NODES / SIMULATED_NODES) * (YEAR_S / lasted_s) / 1e9
 
-    return report(
+    return build_report(
         "space",
         "GB a year",
         [gb_a_year(sizes[0])],

@@ -25,10 +25,10 @@ from souverix.v1 import node_pb2, policy_pb2
 from tools.benchmarks import queries
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.fleet import fleet, node_name
-from tools.benchmarks.fleet_log import give_fleet
+from tools.benchmarks.fleet_log import append_fleet
 from tools.benchmarks.plain_fleet import PlainFleet
 from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
-from tools.benchmarks.report import RUNS, Measure, line, percentile, report, rounded, say
+from tools.benchmarks.report import RUNS, Measure, build_report, percentile, print_progress, rounded, to_json_line
 from tools.benchmarks.sweep import Links
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -102,11 +102,11 @@ class _Twins:
         ]
         for row in map(Measure.row, rows):
             mark = "" if row["reached"] else ", MISSED"
-            say(
+            print_progress(
                 f"twins: {row['measure']}: {row['value']} {row['unit']} (target {row['target']}{mark}),"
                 f" plain SQLite {row['plain']}"
             )
-        return report(
+        return build_report(
             "twins",
             "ms",
             detail.runs,
@@ -125,9 +125,9 @@ class _Twins:
         federation.start_all()
         federation.wait_for_leader(DOMAIN)
         began_s = time.perf_counter()
-        events = give_fleet(federation, DOMAIN, fleet(self._nodes, self._now_s))
+        events = append_fleet(federation, DOMAIN, fleet(self._nodes, self._now_s))
         self._further["events"] = events
-        say(f"twins: a log of {events:,} events made in {time.perf_counter() - began_s:.0f} s")
+        print_progress(f"twins: a log of {events:,} events made in {time.perf_counter() - began_s:.0f} s")
 
     def _replay(self) -> None:
         """The first start, with only the log. At the same time, the facts are written into plain SQLite."""
@@ -136,10 +136,10 @@ class _Twins:
         self._plain.take_facts(fleet(self._nodes, self._now_s))
         self._federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
         self._further["replay_s"] = rounded(time.perf_counter() - began_s)
-        say(f"twins: replayed in {self._further['replay_s']} s")
+        print_progress(f"twins: replayed in {self._further['replay_s']} s")
         self._wait_until_read()
         self._further["read_s"] = rounded(time.perf_counter() - began_s)
-        say(f"twins: all nodes read for lists and counts after {self._further['read_s']} s")
+        print_progress(f"twins: all nodes read for lists and counts after {self._further['read_s']} s")
         self._federation.processes[REPLICA].stop()
 
     def _start_cold(self) -> float:
@@ -151,14 +151,14 @@ class _Twins:
         self._wait_until_read()
         taken_s = time.perf_counter() - began_s
         self._further["resident_mib_at_start"] = self._memory_mib()["VmRSS"]
-        say(f"twins: started from the store, lists and counts whole, in {taken_s:.1f} s")
+        print_progress(f"twins: started from the store, lists and counts whole, in {taken_s:.1f} s")
         return taken_s
 
     def _fill_plain(self) -> None:
         began_s = time.perf_counter()
         rows = self._plain.take_rows(self._federation.data_dir(DOMAIN) / "store.sqlite")
         assert rows == self._nodes
-        say(f"twins: {rows:,} rows in plain SQLite after {time.perf_counter() - began_s:.0f} s")
+        print_progress(f"twins: {rows:,} rows in plain SQLite after {time.perf_counter() - began_s:.0f} s")
 
     def _wait_until_read(self) -> None:
         wait_until_read(self._federation.address(DOMAIN), self._nodes)
@@ -182,7 +182,7 @@ class _Twins:
         self._measure_pages(page)
         self._measure_overviews(overview)
         for each in (detail, page, overview):
-            say(f"twins: {each.name} {each.runs[-1]:.2f} ms, plain {each.plain[-1]:.2f} ms")
+            print_progress(f"twins: {each.name} {each.runs[-1]:.2f} ms, plain {each.plain[-1]:.2f} ms")
 
     def _measure_details(self, measure: Measure, stub: Stub, number: int) -> None:
         chance = random.Random(number)
@@ -222,7 +222,7 @@ class _Twins:
         for _ in range(RUNS):
             measure.runs.append(percentile([links.sweep_s() for _ in range(SWEEPS)], 99) * 1000)
             measure.plain.append(percentile([links.plain_s() for _ in range(PLAIN_SWEEPS)], 99) * 1000)
-        say(f"twins: {measure.row()}")
+        print_progress(f"twins: {measure.row()}")
         return measure
 
     def _change_policy(self, channel: grpc.Channel) -> float:
@@ -236,7 +236,7 @@ class _Twins:
         Stub(channel).CreatePolicy(request)
         self._wait_until_read()
         taken_s = time.perf_counter() - began_s
-        say(f"twins: all nodes compared with a new policy of the root after {taken_s:.1f} s")
+        print_progress(f"twins: all nodes compared with a new policy of the root after {taken_s:.1f} s")
         return taken_s
 
     def _memory_mib(self) -> dict[str, int]:
@@ -259,4 +259,4 @@ def _p99_ms(calls: list[Callable[[], object]]) -> float:
 
 
 if __name__ == "__main__":
-    print(line(run(int(sys.argv[1]) if len(sys.argv) > 1 else NODES)), flush=True)
+    print(to_json_line(run(int(sys.argv[1]) if len(sys.argv) > 1 else NODES)), flush=True)

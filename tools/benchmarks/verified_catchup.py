@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from tools.benchmarks.catchup import EVENTS, CatchUp, catch_up
-from tools.benchmarks.cut_off_zone import cut_off, plans, start_zone
+from tools.benchmarks.cut_off_zone import plans, prepare_partitioned_zone, start_zone
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
@@ -33,8 +33,8 @@ def run() -> dict[str, Any]:
         for _ in range(RUNS):
             for (federation, written), runs in zip(made, (verified, plain), strict=True):
                 runs.append(catch_up(federation, written))
-            say(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
-    return report(
+            print_progress(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
+    return build_report(
         "verified-catchup",
         "events/s",
         [each.events_per_s for each in verified],
@@ -47,6 +47,6 @@ def run() -> dict[str, Any]:
 
 def _made(federation: LocalFederation) -> ZoneLogWriter:
     """Creates a disconnected zone with its log."""
-    written = cut_off(federation, EVENTS)
+    written = prepare_partitioned_zone(federation, EVENTS)
     start_zone(federation)
     return written

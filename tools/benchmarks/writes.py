@@ -12,7 +12,7 @@ import uvloop
 from tools.benchmarks.client import SET_DESIRED_STATE, call_all, create_nodes, declaration, node_ids
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
-from tools.benchmarks.report import RUNS, report, say
+from tools.benchmarks.report import RUNS, build_report, print_progress
 from tools.benchmarks.workload import values
 from tools.lab.layout import DomainPlan, Setup
 
@@ -44,8 +44,8 @@ def run() -> dict[str, Any]:
                 answered = uvloop.run(call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, made, IN_FLIGHT))
                 rates.append(len(made) / answered.took_s)
                 puts.append(uvloop.run(put_rate(bare.endpoint("bare"), values(PUTS), IN_FLIGHT)))
-                say(f"writes: {rates[-1]:,.0f} writes/s, raw puts {puts[-1]:,.0f}")
-    return report("writes", "writes/s", rates, {f"raw etcd puts, {IN_FLIGHT} in flight": puts}, callers=IN_FLIGHT)
+                print_progress(f"writes: {rates[-1]:,.0f} writes/s, raw puts {puts[-1]:,.0f}")
+    return build_report("writes", "writes/s", rates, {f"raw etcd puts, {IN_FLIGHT} in flight": puts}, callers=IN_FLIGHT)
 
 
 def _requests(run: int, ids: Sequence[str]) -> list[bytes]:

@@ -20,9 +20,9 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from tools.benchmarks.deployment import Deployment, cpu_s, deployed, used_cores
+from tools.benchmarks.deployment import Deployment, cpu_s, create_deployment, used_cores
 from tools.benchmarks.linked_zone import LinkedZone
-from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.report import print_progress, run_from_command_line, single_run
 from tools.benchmarks.resident import resident_mib
 from tools.benchmarks.swarm.driver import Swarm
 from tools.lab.layout import DomainPlan
@@ -63,7 +63,7 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         stages = {nodes // 10: RETURNS, nodes // 5: ("idle",), **stages}
     figures: Figures = {}
     with (
-        deployed([DomainPlan(DOMAIN, kind="global", level="global", replicas=2)]) as deployment,
+        create_deployment([DomainPlan(DOMAIN, kind="global", level="global", replicas=2)]) as deployment,
         Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,
     ):
         zone = _Zone(deployment, swarm)
@@ -71,9 +71,9 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
             zone.linked.grow(size)
             for part in chosen:
                 time.sleep(REST_S)
-                say(f"zone: {part} with {size} nodes; the leader is process {zone.leader.pid}")
+                print_progress(f"zone: {part} with {size} nodes; the leader is process {zone.leader.pid}")
                 found = {f"{part}_{size}_{k}": v for k, v in getattr(zone, part)().items()}
-                say(f"zone: {found}")
+                print_progress(f"zone: {found}")
                 figures |= found
     return single_run("zone", next(iter(figures)), figures)
 

@@ -74,7 +74,7 @@ def efi_image(name: str, sections: Sequence[str] = (".text",)) -> bytes:
     return headers.ljust(512, b"\0") + name.encode().ljust(512, b"\0") * len(sections)
 
 
-def started(name: str, image: bytes = b"") -> Event:
+def efi_start_event(name: str, image: bytes = b"") -> Event:
     """Returns the event of starting an EFI program; by default, of the invented one. Raises ValueError."""
     image = image or efi_image(name)
     digest = authenticode_digest(image)
@@ -96,7 +96,7 @@ def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Pa
     """Returns the events of a boot of Linux, with the programs in a directory, or with invented ones."""
     names = (*LOADERS, kernel)
     images = [(directory / each).read_bytes() if directory else efi_image(each) for each in names]
-    shim, grub, linux = map(started, names, images)
+    shim, grub, linux = map(efi_start_event, names, images)
     sbat = variable_data(SHIM_VARIABLE, "SbatLevel", b"sbat,1,2024010900\n")
     return [
         *_firmware_events(secure_boot),
@@ -117,7 +117,7 @@ def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Pa
     ]
 
 
-def log_of(events: Iterable[Event]) -> bytes:
+def encode_boot_log(events: Iterable[Event]) -> bytes:
     """Returns the boot log of these events."""
     spec = b"Spec ID Event03\0" + struct.pack("<I4BIHHB", 0, 0, 2, 0, 2, 1, _SHA256, 32, 0)
     header = struct.pack("<II20xI", 0, EV_NO_ACTION, len(spec)) + spec
@@ -141,7 +141,7 @@ def boot(tpm: Path, log_file: Path, events: Sequence[Event]) -> None:
         for each in events:
             digests = (1).to_bytes(4) + pack_uint16(_SHA256) + each.digest
             connection.call(_Command.PCR_EXTEND, [each.pcr], digests, [PASSWORD])
-        log_file.write_bytes(log_of(events))
+        log_file.write_bytes(encode_boot_log(events))
 
 
 def _firmware_events(secure_boot: bool) -> Iterator[Event]:

@@ -101,7 +101,7 @@ def lane_of(status: controller_pb2.StreamStatus) -> str:
     return stream_pb2.Lane.Name(status.stream.lane).removeprefix("LANE_").lower()
 
 
-def reason_of(error: grpc.RpcError) -> str:
+def error_reason(error: grpc.RpcError) -> str:
     """Returns `ErrorInfo.reason` of a failed call."""
     status = rpc_status.from_call(error)  # type: ignore[arg-type]
     assert status is not None, error

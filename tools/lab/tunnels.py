@@ -22,21 +22,21 @@ TREE = (
 ROLES = {"logs": options_pb2.ROLE_LOG_READER, "ports": options_pb2.ROLE_PORT_FORWARDER}
 
 
-def client_of(federation: LocalFederation, at: str = ROOT, user: str = "operator", of: str = ROOT) -> Client:
+def user_client(federation: LocalFederation, at: str = ROOT, user: str = "operator", of: str = ROOT) -> Client:
     """Returns a client for the controller of the domain `at`, as a user of the domain `of`."""
     tls = federation.certificates.leaf(of, Kind.USER, user)
     return Client(Context(server=federation.server(at), tls=str(tls)))
 
 
-def command_of(federation: LocalFederation, user: str, at: str = ROOT, of: str = ROOT) -> list[str]:
+def ctl_command(federation: LocalFederation, user: str, at: str = ROOT, of: str = ROOT) -> list[str]:
     """Returns the beginning of a command line of `souverixctl`, with the same arguments."""
     tls = federation.certificates.leaf(of, Kind.USER, user)
     return [sys.executable, "-P", "-m", "souverix.cli.main", "--server", federation.server(at), "--tls", str(tls)]
 
 
-def allow(federation: LocalFederation, user: str) -> None:
+def grant_tunnel_roles(federation: LocalFederation, user: str) -> None:
     """Gives a user both roles for tunnels in the zone, as `USER-logs` and `USER-ports`. Waits for global."""
-    with client_of(federation, ZONE) as zone, client_of(federation) as root:
+    with user_client(federation, ZONE) as zone, user_client(federation) as root:
         for name, role in ROLES.items():
             spec = access_pb2.RoleBindingSpec(role=role, members=[f"user:{user}"])
             made = zone.call(access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id=f"{user}-{name}", spec=spec))
@@ -54,5 +54,5 @@ def start_node(federation: LocalFederation, node: str, settings: Mapping[str, ob
 def wait_for_node(federation: LocalFederation, node: str) -> None:
     """Waits until global knows that a node is connected."""
     request = node_pb2.ListNodesRequest(filter="mode = LIVE")
-    with client_of(federation) as root:
+    with user_client(federation) as root:
         wait_until(lambda: node in [each.id for each in root.call(request).nodes], node, 60)

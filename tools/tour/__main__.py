@@ -13,8 +13,8 @@ import click
 
 from tools.lab.display import Display
 from tools.tour.invitation import invitation, show_invitation, show_lines, try_all
-from tools.tour.stage import Stage, stage
-from tools.tour.story import STEPS, play, show_summary, succeeded
+from tools.tour.stage import TourEnvironment, create_environment
+from tools.tour.story import STEPS, run_steps, show_summary, succeeded
 
 #: Exit codes.
 FAILED, INTERRUPTED = 1, 130
@@ -61,7 +61,7 @@ async def _run(directory: Path, display: Display, steps: int, *, check: bool) ->
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, interrupted.set)
     display.say(f"data and logs are in {directory}", style="dim")
-    async with stage(directory, display) as set_up:
+    async with create_environment(directory, display) as set_up:
         playing = asyncio.create_task(_play(set_up, steps, check=check))
         stopping = asyncio.create_task(interrupted.wait())
         await asyncio.wait({playing, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -83,8 +83,8 @@ async def _run(directory: Path, display: Display, steps: int, *, check: bool) ->
     return code
 
 
-async def _play(set_up: Stage, steps: int, *, check: bool) -> int:
-    outcomes = await play(set_up, steps)
+async def _play(set_up: TourEnvironment, steps: int, *, check: bool) -> int:
+    outcomes = await run_steps(set_up, steps)
     ok = succeeded(outcomes, steps)
     if ok and check:
         if steps == len(STEPS):

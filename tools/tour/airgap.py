@@ -7,9 +7,9 @@ from pathlib import Path
 
 from souverix.client import AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
-from tools.tour.questions import deliveries_of, issue, node_at, peers_of
-from tools.tour.shell import play_line, program, shown, souverixctl
-from tools.tour.stage import GLOBAL, ISLAND, ISLAND_NODE, REGION_B, Seen, Stage, expect, new_request_id
+from tools.tour.questions import fetch_deliveries, fetch_node, fetch_peers, issue_command
+from tools.tour.shell import display_path, program, run_checked, souverixctl
+from tools.tour.stage import GLOBAL, ISLAND, ISLAND_NODE, REGION_B, CheckResult, TourEnvironment, expect, new_request_id
 
 #: Part of the output of an import if the file's events were new.
 APPLIED = re.compile(r"\bAPPLIED\b")
@@ -17,7 +17,7 @@ APPLIED = re.compile(r"\bAPPLIED\b")
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 
 
-async def cross_the_gap(stage: Stage) -> str:
+async def cross_the_gap(stage: TourEnvironment) -> str:
     """Introduces the island by a first exchange of files. Then sends a command, and gets its result back."""
     top, island = stage.client(GLOBAL), stage.client(ISLAND)
     stick = Stick(stage)
@@ -32,7 +32,7 @@ async def cross_the_gap(stage: Stage) -> str:
 
     ping = command_pb2.Action(ping=command_pb2.Ping(payload=f"hello from {GLOBAL}, by file"))
     targets = command_pb2.Targets(nodes=[ISLAND_NODE])
-    command = await issue(top, targets, ping, new_request_id("ping"))
+    command = await issue_command(top, targets, ping, new_request_id("ping"))
     await stage.until("waiting for the command to reach the region", lambda: _known(stage.client(REGION_B), command))
     stage.display.happened(f"issued a command for {ISLAND_NODE} at {GLOBAL}; it is queued at {REGION_B}")
     out = await stick.carry(REGION_B, ISLAND, look=True)
@@ -52,7 +52,7 @@ async def cross_the_gap(stage: Stage) -> str:
 class Stick:
     """The USB stick that is carried between the island and its region."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: TourEnvironment) -> None:
         self._stage = stage
         self._directory = stage.federation.directory / "stick"
 
@@ -63,45 +63,45 @@ class Stick:
         """
         stage, before = self._stage, set(self._directory.glob("*.svxb"))
         audience = stage.federation.plan(to).controller
-        out = shown(self._directory)
+        out = display_path(self._directory)
         export = f"{souverixctl(stage, source)} bundle export --to {audience} --out {out}"
-        await play_line(stage, export, quiet=quiet)
+        await run_checked(stage, export, quiet=quiet)
         [path] = set(self._directory.glob("*.svxb")) - before
         if look:
             bundle, key = f"{program('souverixctl')} bundle", stage.federation.public_key(source)
-            await play_line(stage, f"{bundle} inspect {shown(path)}")
-            told = await play_line(stage, f"{bundle} verify {shown(path)} --exporter-key {key}")
+            await run_checked(stage, f"{bundle} inspect {display_path(path)}")
+            told = await run_checked(stage, f"{bundle} verify {display_path(path)} --exporter-key {key}")
             expect("valid" in told, f"bundle verification failed: {told}")
-        bring = f"{souverixctl(stage, to)} bundle import --yes {shown(path)}"
-        told = await play_line(stage, bring, quiet=quiet)
+        bring = f"{souverixctl(stage, to)} bundle import --yes {display_path(path)}"
+        told = await run_checked(stage, bring, quiet=quiet)
         expect(bool(APPLIED.search(told)), f"the bundle was not applied: {told}")
         if quiet:
             stage.display.happened(told)
         return path
 
 
-async def _reported(client: AsyncClient) -> Seen[node_pb2.Node]:
+async def _reported(client: AsyncClient) -> CheckResult[node_pb2.Node]:
     """The node, once it has reported its inventory. Raises `ApiError` while it is unknown."""
-    node = await node_at(client, ISLAND_NODE)
+    node = await fetch_node(client, ISLAND_NODE)
     seen = "has reported" if node.HasField("inventory") else "has not reported yet"
-    return Seen(f"{ISLAND_NODE} {seen}", node if node.HasField("inventory") else None)
+    return CheckResult(f"{ISLAND_NODE} {seen}", node if node.HasField("inventory") else None)
 
 
-async def _known(client: AsyncClient, command: command_pb2.Command) -> Seen[command_pb2.Command]:
+async def _known(client: AsyncClient, command: command_pb2.Command) -> CheckResult[command_pb2.Command]:
     """The command as a controller knows it. Raises `ApiError` while it is unknown."""
     reply = await client.call(command_pb2.GetCommandRequest(name=command.name))
-    return Seen(reply.command.name, reply.command)
+    return CheckResult(reply.command.name, reply.command)
 
 
-async def _succeeded(client: AsyncClient, command: command_pb2.Command) -> Seen[command_pb2.Delivery]:
-    delivery = (await deliveries_of(client, command.name))[0]
+async def _succeeded(client: AsyncClient, command: command_pb2.Command) -> CheckResult[command_pb2.Delivery]:
+    delivery = (await fetch_deliveries(client, command.name))[0]
     state = command_pb2.DeliveryState.Name(delivery.state).removeprefix("DELIVERY_STATE_")
-    return Seen(f"command state: {state}", delivery if delivery.state == SUCCEEDED else None)
+    return CheckResult(f"command state: {state}", delivery if delivery.state == SUCCEEDED else None)
 
 
-async def _check_no_link(stage: Stage) -> None:
+async def _check_no_link(stage: TourEnvironment) -> None:
     """Checks that the region never had a link to the island."""
-    peer = (await peers_of(stage.client(REGION_B)))[stage.federation.plan(ISLAND).controller]
+    peer = (await fetch_peers(stage.client(REGION_B)))[stage.federation.plan(ISLAND).controller]
     expect(
         peer.state == controller_pb2.PEER_STATE_DISCONNECTED and not peer.HasField("last_seen_time"),
         f"{REGION_B} unexpectedly connected to {ISLAND}: {peer}",

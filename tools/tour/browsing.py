@@ -9,10 +9,10 @@ from http.cookiejar import CookieJar
 from pathlib import Path
 
 from tools.tour.shell import certificate
-from tools.tour.stage import GLOBAL, WAIT_S, Seen, Stage, expect
+from tools.tour.stage import GLOBAL, WAIT_S, CheckResult, TourEnvironment, expect
 
 
-async def open_console(stage: Stage) -> None:
+async def open_console(stage: TourEnvironment) -> None:
     """Starts the console of the root's administrator, and shows its address."""
     program = str(Path(sys.executable).parent / "souverixctl")
     tls = str(certificate(stage, GLOBAL))
@@ -20,9 +20,9 @@ async def open_console(stage: Stage) -> None:
     command = [program, "--server", server, "--tls", tls, "console"]
     console = stage.federation.start_program("console", command)
 
-    async def address() -> Seen[str]:
+    async def address() -> CheckResult[str]:
         printed = console.log_path.read_text()
-        return Seen("the console is starting", value=printed.split()[0] if printed.endswith("\n") else None)
+        return CheckResult("the console is starting", value=printed.split()[0] if printed.endswith("\n") else None)
 
     found, _ = await stage.until("waiting for the console", address)
     page = await asyncio.to_thread(_read, found)

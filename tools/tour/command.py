@@ -11,13 +11,23 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.client import AsyncClient
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tools.lab.display import duration
-from tools.tour.questions import deliveries_of, download, follow, issue, node_at
-from tools.tour.stage import GLOBAL, REAL_NODE, TREE, ZONE_A1, Seen, Stage, StepFailed, expect, new_request_id
+from tools.tour.questions import download, fetch_deliveries, fetch_node, issue_command, watch_command
+from tools.tour.stage import (
+    GLOBAL,
+    REAL_NODE,
+    TREE,
+    ZONE_A1,
+    CheckResult,
+    StepFailed,
+    TourEnvironment,
+    expect,
+    new_request_id,
+)
 
 MIB = 1024 * 1024
 
 
-async def command_from_global(stage: Stage) -> str:
+async def command_from_global(stage: TourEnvironment) -> str:
     """Pings this host from global, refreshes its inventory, and reads the inventory at global."""
     client = stage.client(GLOBAL)
     payload = f"hello from {GLOBAL}"
@@ -40,7 +50,7 @@ async def command_from_global(stage: Stage) -> str:
 
 
 async def run_command(
-    stage: Stage, client: AsyncClient, target: str, action: command_pb2.Action
+    stage: TourEnvironment, client: AsyncClient, target: str, action: command_pb2.Action
 ) -> tuple[list[command_pb2.Delivery], float]:
     """Runs `action` on `target`, which is a node or a domain, and waits for the results.
 
@@ -50,12 +60,12 @@ async def run_command(
     is_node = all(target != plan.domain for plan in TREE)
     targets = command_pb2.Targets(nodes=[target] if is_node else [], domain="" if is_node else target)
     with stage.display.waiting(f"running {kind} on {target}") as line:
-        command = await issue(client, targets, action, new_request_id(kind))
-        async for done in follow(client, command.name):
+        command = await issue_command(client, targets, action, new_request_id(kind))
+        async for done in watch_command(client, command.name):
             total = command.target_count
             line.show(f"running {kind} on {target}: {done}/{total} nodes", done / total if total else None)
         took_s = line.elapsed_s
-    deliveries = await deliveries_of(client, command.name)
+    deliveries = await fetch_deliveries(client, command.name)
     for delivery in deliveries:
         state = command_pb2.DeliveryState.Name(delivery.state)
         expect(
@@ -65,7 +75,7 @@ async def run_command(
     return deliveries, took_s
 
 
-async def _show_way(stage: Stage, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float) -> None:
+async def _show_way(stage: TourEnvironment, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float) -> None:
     """Shows where the command was at which time, in milliseconds since it was issued. All clocks are this machine's."""
     request = command_pb2.GetCommandRequest(name=f"commands/{delivery.command_id}")
     command = (await client.call(request)).command
@@ -83,14 +93,14 @@ async def _show_way(stage: Stage, client: AsyncClient, delivery: command_pb2.Del
     stage.display.table(("EVENT", "LOCATION", "ELAPSED"), rows)
 
 
-async def _inventory_since(client: AsyncClient, observed: str) -> Seen[node_pb2.Node]:
-    node = await node_at(client, REAL_NODE)
+async def _inventory_since(client: AsyncClient, observed: str) -> CheckResult[node_pb2.Node]:
+    node = await fetch_node(client, REAL_NODE)
     seen_time = node.inventory.observe_time.ToJsonString()
     fresh = _parsed(seen_time) >= _parsed(observed)
-    return Seen(f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}", node if fresh else None)
+    return CheckResult(f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}", node if fresh else None)
 
 
-async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> None:
+async def _show_host(stage: TourEnvironment, client: AsyncClient, node: node_pb2.Node) -> None:
     inventory = node.inventory
     host = os.uname()
     expect(inventory.hostname == host.nodename, f"expected hostname {host.nodename} in the inventory: {inventory}")
@@ -118,9 +128,9 @@ async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> 
     stage.display.happened("downloaded the package list from global and verified its digest", took_s)
 
 
-async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> Seen[bytes]:
+async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> CheckResult[bytes]:
     """The value. Raises `ApiError` while it has not arrived."""
-    return Seen(value.digest, await download(client, value.digest))
+    return CheckResult(value.digest, await download(client, value.digest))
 
 
 def _moment(time: Timestamp) -> datetime:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tools.lab.processes import find_program
-from tools.tour.shell import certificate, program, run, shown, souverixctl
-from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, Stage
+from tools.tour.shell import certificate, display_path, program, run, souverixctl
+from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, TourEnvironment
 
 #: Number of lines checked at the same time.
 TRIED_AT_ONCE = 3
@@ -25,12 +25,12 @@ class Line:
     text: str
 
 
-def invitation(stage: Stage) -> Sequence[Line]:
+def invitation(stage: TourEnvironment) -> Sequence[Line]:
     """The lines to try."""
     return [*_souverixctl(stage), *_grpcurl(stage), *_agent(stage)]
 
 
-def show_invitation(stage: Stage) -> None:
+def show_invitation(stage: TourEnvironment) -> None:
     """Prints the lines, and how to use them."""
     stage.display.blank()
     stage.display.say(
@@ -41,7 +41,7 @@ def show_invitation(stage: Stage) -> None:
     stage.display.say("Press Ctrl-C in this terminal to stop everything.", style="bold")
 
 
-def show_lines(stage: Stage) -> None:
+def show_lines(stage: TourEnvironment) -> None:
     """Prints the lines."""
     for line in invitation(stage):
         stage.display.blank()
@@ -49,7 +49,7 @@ def show_lines(stage: Stage) -> None:
         stage.display.command(line.text)
 
 
-async def try_all(stage: Stage, lines: Sequence[Line]) -> bool:
+async def try_all(stage: TourEnvironment, lines: Sequence[Line]) -> bool:
     """Runs every line in a shell. Returns whether each succeeded and printed something."""
     places, tried = asyncio.Semaphore(TRIED_AT_ONCE), 0
 
@@ -72,7 +72,7 @@ async def try_all(stage: Stage, lines: Sequence[Line]) -> bool:
     return good
 
 
-def _souverixctl(stage: Stage) -> list[Line]:
+def _souverixctl(stage: TourEnvironment) -> list[Line]:
     above, region, zone = (souverixctl(stage, domain) for domain in (GLOBAL, REGION_A, ZONE_A1))
     return [
         Line("Show the domain tree and its links", f"{above} federation status"),
@@ -94,15 +94,15 @@ def _souverixctl(stage: Stage) -> list[Line]:
     ]
 
 
-def _grpcurl(stage: Stage) -> list[Line]:
+def _grpcurl(stage: TourEnvironment) -> list[Line]:
     """Lines for grpcurl, if it is installed: `make tools` needs Go to build it."""
     try:
         found = Path(find_program("grpcurl"))
     except FileNotFoundError:
         return []
-    tls = shown(certificate(stage, GLOBAL))
+    tls = display_path(certificate(stage, GLOBAL))
     files = f"-cacert {tls}/roots.pem -cert {tls}/identity.pem -key {tls}/identity.pem"
-    grpcurl = f"{shown(found)} {files}"
+    grpcurl = f"{display_path(found)} {files}"
     above, zone = stage.federation.address(GLOBAL), stage.federation.address(ZONE_A1)
     node = shlex.quote(json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}}))
     return [
@@ -113,8 +113,8 @@ def _grpcurl(stage: Stage) -> list[Line]:
     ]
 
 
-def _agent(stage: Stage) -> list[Line]:
-    directory = shown(stage.federation.directory / f"agent-{REAL_NODE}")
+def _agent(stage: TourEnvironment) -> list[Line]:
+    directory = display_path(stage.federation.directory / f"agent-{REAL_NODE}")
     line = f"{program('souverix-node')} status --state-dir {directory}"
     return [Line("Show the status of this host's agent", line)]
 

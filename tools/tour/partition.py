@@ -11,16 +11,25 @@ from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.client import ApiError, AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
 from tools.tour.command import run_command
-from tools.tour.questions import as_of, backlog_of, document_of, node_at, peers_of, policy_at, received_of, refusals_at
+from tools.tour.questions import (
+    as_of,
+    count_received,
+    count_unacknowledged,
+    document_of,
+    fetch_denials,
+    fetch_node,
+    fetch_peers,
+    fetch_policy,
+)
 from tools.tour.stage import (
     GLOBAL,
     REAL_NODE,
     REGION_A,
     ZONE_A1,
     ZONE_A2,
-    Seen,
-    Stage,
+    CheckResult,
     StepFailed,
+    TourEnvironment,
     expect,
     new_request_id,
 )
@@ -32,7 +41,7 @@ COMPONENT = "app"
 DOCUMENT = {"radio": {"channel": 11, "power_dbm": 17}}
 
 
-async def cut_off(stage: Stage) -> None:
+async def partition_zone(stage: TourEnvironment) -> None:
     """Cuts off zone a1, and shows what each side knows of the other."""
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
     await _create_policy(zone)
@@ -72,7 +81,7 @@ async def cut_off(stage: Stage) -> None:
     )
 
 
-async def write_on_both_sides(stage: Stage) -> None:
+async def write_on_both_sides(stage: TourEnvironment) -> None:
     """The zone, then its region, change the zone's policy. Another zone is refused."""
     zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
     receipt = await _change(zone, channel=11, version="2-zone")
@@ -87,12 +96,12 @@ async def write_on_both_sides(stage: Stage) -> None:
         stage.display.happened(f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}")
     else:
         raise StepFailed(f"{ZONE_A2} changed a policy in {ZONE_A1}, but the write should have been rejected")
-    refused = [r for r in await refusals_at(sister, ZONE_A2) if r.principal == sister.context.principal]
+    refused = [r for r in await fetch_denials(sister, ZONE_A2) if r.principal == sister.context.principal]
     expect(len(refused) == 1, f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(refused)}")
     stage.display.happened(f"the rejection is recorded in the audit log of {ZONE_A2}")
     rows = []
     for where, client in ((ZONE_A1, zone), (REGION_A, region), (GLOBAL, stage.client(GLOBAL))):
-        policy = await policy_at(client, POLICY)
+        policy = await fetch_policy(client, POLICY)
         mark = "unconfirmed" if policy.unconfirmed else ""
         rows.append((where, channel_of(policy), policy.last_controller, mark))
     stage.display.table(("DOMAIN", "CHANNEL", "WRITTEN BY", ""), rows)
@@ -129,17 +138,17 @@ def channel_of(policy: policy_pb2.Policy) -> str:
     return f"{document_of(policy.spec.components[COMPONENT].configuration)['radio']['channel']:g}"
 
 
-async def _known(client: AsyncClient) -> Seen[policy_pb2.Policy]:
+async def _known(client: AsyncClient) -> CheckResult[policy_pb2.Policy]:
     """The policy. Raises `ApiError` while it is unknown."""
-    policy = await policy_at(client, POLICY)
-    return Seen(policy.name, policy)
+    policy = await fetch_policy(client, POLICY)
+    return CheckResult(policy.name, policy)
 
 
-async def _disconnected(client: AsyncClient, peer: str) -> Seen[controller_pb2.Peer]:
-    view = (await peers_of(client))[peer]
+async def _disconnected(client: AsyncClient, peer: str) -> CheckResult[controller_pb2.Peer]:
+    view = (await fetch_peers(client))[peer]
     state = _state(view)
     down = view.state == controller_pb2.PEER_STATE_DISCONNECTED
-    return Seen(f"link to {peer}: {state}", view if down else None)
+    return CheckResult(f"link to {peer}: {state}", view if down else None)
 
 
 async def _declare(zone: AsyncClient) -> node_pb2.Node:
@@ -153,16 +162,16 @@ async def _declare(zone: AsyncClient) -> node_pb2.Node:
     return reply.node
 
 
-async def _check_stale(stage: Stage) -> None:
+async def _check_stale(stage: TourEnvironment) -> None:
     """Checks that the region does not show a desired state that it cannot know."""
-    node = await node_at(stage.client(REGION_A), REAL_NODE)
+    node = await fetch_node(stage.client(REGION_A), REAL_NODE)
     expect(
         not node.HasField("desired_state"),
         f"{REGION_A} shows a desired state for {REAL_NODE} that was set on the other side of the partition",
     )
 
 
-async def show_debt(stage: Stage) -> dict[str, int]:
+async def show_debt(stage: TourEnvironment) -> dict[str, int]:
     """Shows each side's view of the link. Returns, for each side, how many events of the zone's domain it lacks.
 
     A side's sync debt must cover all events that the other lacks. It is higher if the partition has dropped an
@@ -189,22 +198,22 @@ class _Debt:
     known: Timestamp
 
 
-async def _debts(stage: Stage) -> Seen[list[_Debt]]:
+async def _debts(stage: TourEnvironment) -> CheckResult[list[_Debt]]:
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
-    at_zone, at_region = await received_of(zone, ZONE_A1), await received_of(region, ZONE_A1)
+    at_zone, at_region = await count_received(zone, ZONE_A1), await count_received(region, ZONE_A1)
     plans = stage.federation.plan
     debts = []
     for at, client, peer, lacking in (
         (ZONE_A1, zone, REGION_A, _beyond(at_zone, at_region, "")),
         (REGION_A, region, ZONE_A1, _beyond(at_region, at_zone, plans(REGION_A).controller)),
     ):
-        view = (await peers_of(client))[plans(peer).controller]
+        view = (await fetch_peers(client))[plans(peer).controller]
         debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
-    agree = all(backlog_of(d.view.lag) >= d.lacking for d in debts)
+    agree = all(count_unacknowledged(d.view.lag) >= d.lacking for d in debts)
     seen = "; ".join(
         f"{d.at}: {d.peer} has a sync debt of {_debt(d.view)} and is missing {d.lacking} events" for d in debts
     )
-    return Seen(seen, debts if agree else None)
+    return CheckResult(seen, debts if agree else None)
 
 
 def _beyond(held: dict[tuple[str, int], int], other: dict[tuple[str, int], int], above: str) -> int:
@@ -226,7 +235,7 @@ def _state(peer: controller_pb2.Peer) -> str:
 def _debt(peer: controller_pb2.Peer) -> str:
     if not peer.HasField("lag"):
         return "unknown"
-    return f"{backlog_of(peer.lag)} events, {peer.lag.behind.ToMilliseconds() / 1000:.1f} s"
+    return f"{count_unacknowledged(peer.lag)} events, {peer.lag.behind.ToMilliseconds() / 1000:.1f} s"
 
 
 def _ago(time: Timestamp) -> str:

@@ -34,7 +34,7 @@ def document_of(struct: struct_pb2.Struct) -> dict[str, Any]:
     return document
 
 
-async def status_of(client: AsyncClient) -> controller_pb2.GetStatusResponse:
+async def fetch_status(client: AsyncClient) -> controller_pb2.GetStatusResponse:
     """The status of a replica; there is only one attempt."""
     return await client.call(controller_pb2.GetStatusRequest())
 
@@ -46,18 +46,18 @@ async def fetch_domains(client: AsyncClient) -> list[domain_pb2.Domain]:
     return list(reply.domains)
 
 
-async def peers_of(client: AsyncClient) -> dict[str, controller_pb2.Peer]:
+async def fetch_peers(client: AsyncClient) -> dict[str, controller_pb2.Peer]:
     """A controller's links, by the peer's id."""
     reply = await client.call(controller_pb2.ListPeersRequest())
     return {peer.controller: peer for peer in reply.peers}
 
 
-def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
+def count_unacknowledged(lag: connectivity_pb2.ReplicationLag) -> int:
     """Number of events that a peer has not acknowledged, of all kinds."""
     return sum(count for _, count in lag.backlog.ListFields())
 
 
-async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int], int]:
+async def count_received(client: AsyncClient, domain: str) -> dict[tuple[str, int], int]:
     """Number of events in a domain's replicated streams that a controller has, by (controller, lane)."""
     reply = await client.call(controller_pb2.ListStreamsRequest(domain=domain))
     return {
@@ -67,7 +67,7 @@ async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int],
     }
 
 
-async def node_at(client: AsyncClient, node: str) -> node_pb2.Node:
+async def fetch_node(client: AsyncClient, node: str) -> node_pb2.Node:
     """A node, as a controller knows it."""
     reply = await client.call(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
     return reply.node
@@ -90,13 +90,13 @@ async def download(client: AsyncClient, digest: str) -> bytes:
     return bytes(content)
 
 
-async def policy_at(client: AsyncClient, name: str) -> policy_pb2.Policy:
+async def fetch_policy(client: AsyncClient, name: str) -> policy_pb2.Policy:
     """A policy, as a controller knows it."""
     reply = await client.call(policy_pb2.GetPolicyRequest(name=name))
     return reply.policy
 
 
-async def issue(
+async def issue_command(
     client: AsyncClient, targets: command_pb2.Targets, action: command_pb2.Action, request_id: str
 ) -> command_pb2.Command:
     """Issues a command and returns it. `request_id` is the idempotency key."""
@@ -104,7 +104,7 @@ async def issue(
     return reply.command
 
 
-async def follow(client: AsyncClient, name: str) -> AsyncIterator[int]:
+async def watch_command(client: AsyncClient, name: str) -> AsyncIterator[int]:
     """Yields how many targets of a command have finished, after each change, until all have."""
     finished: set[str] = set()
     async for step in client.stream(command_pb2.WatchDeliveriesRequest(name=name)):
@@ -113,7 +113,7 @@ async def follow(client: AsyncClient, name: str) -> AsyncIterator[int]:
         yield len(finished)
 
 
-async def deliveries_of(client: AsyncClient, name: str) -> list[command_pb2.Delivery]:
+async def fetch_deliveries(client: AsyncClient, name: str) -> list[command_pb2.Delivery]:
     """What became of a command at each target. Raises `ApiError` while it is unknown."""
     reply = await client.call(command_pb2.ListDeliveriesRequest(name=name))
     return list(reply.deliveries)
@@ -127,13 +127,13 @@ async def fetch_conflicts(client: AsyncClient, domain: str) -> list[conflict_pb2
     return list(reply.conflicts)
 
 
-async def refusals_at(client: AsyncClient, domain: str) -> list[audit_pb2.AuditRecord]:
+async def fetch_denials(client: AsyncClient, domain: str) -> list[audit_pb2.AuditRecord]:
     """The latest refusals in a domain's audit log, newest first."""
     reply = await client.call(audit_pb2.ListAuditEntriesRequest(domain=domain, outcome=audit_pb2.AUDIT_OUTCOME_DENIED))
     return [entry.record for entry in reply.entries]
 
 
-async def audit_of(client: AsyncClient, domain: str, resource: str) -> list[audit_pb2.AuditRecord]:
+async def fetch_audit_records(client: AsyncClient, domain: str, resource: str) -> list[audit_pb2.AuditRecord]:
     """All audit records of a resource that a controller has, newest first."""
     found: list[audit_pb2.AuditRecord] = []
     token = ""

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from souverix.v1 import conflict_pb2, policy_pb2
 from tools.lab.display import duration
 from tools.tour.partition import COMPONENT, POLICY, channel_of
-from tools.tour.questions import document_of, fetch_conflicts, node_at, policy_at
-from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, Seen, Stage, expect
+from tools.tour.questions import document_of, fetch_conflicts, fetch_node, fetch_policy
+from tools.tour.stage import GLOBAL, REAL_NODE, REGION_A, ZONE_A1, CheckResult, TourEnvironment, expect
 
 #: Domains that must agree on the zone's policy.
 PATH = (ZONE_A1, REGION_A, GLOBAL)
 
 
-async def heal_and_converge(stage: Stage) -> str:
+async def heal_and_converge(stage: TourEnvironment) -> str:
     """Restores the link, and waits until all have the same values and the conflict is recorded."""
     stage.heal()
     stage.display.happened("reconnected the zone")
@@ -43,7 +43,7 @@ async def heal_and_converge(stage: Stage) -> str:
         unconfirmed == {region: True, zone: False},
         f"expected only the region's write to be unconfirmed, got {unconfirmed}",
     )
-    node = await node_at(stage.client(GLOBAL), REAL_NODE)
+    node = await fetch_node(stage.client(GLOBAL), REAL_NODE)
     expect(
         COMPONENT in node.desired_state.components,
         f"the desired state set during the partition has not reached {GLOBAL}",
@@ -51,24 +51,24 @@ async def heal_and_converge(stage: Stage) -> str:
     return f"converged {duration(took_s)} after reconnecting; conflict recorded"
 
 
-async def _agreed(stage: Stage) -> Seen[Sequence[policy_pb2.Policy]]:
+async def _agreed(stage: TourEnvironment) -> CheckResult[Sequence[policy_pb2.Policy]]:
     """The policy in each domain, once all have the same etag and show the conflict."""
-    policies = [await policy_at(stage.client(domain), POLICY) for domain in PATH]
+    policies = [await fetch_policy(stage.client(domain), POLICY) for domain in PATH]
     same = len({policy.etag for policy in policies}) == 1
     marked = all(policy.conflicted_aspects for policy in policies)
     seen = ", ".join(
         f"{domain}: channel {channel_of(policy)} {' (conflict)' if policy.conflicted_aspects else ''}"
         for domain, policy in zip(PATH, policies, strict=True)
     )
-    return Seen(seen, policies if same and marked else None)
+    return CheckResult(seen, policies if same and marked else None)
 
 
-async def _open_conflict(stage: Stage) -> Seen[conflict_pb2.Conflict]:
+async def _open_conflict(stage: TourEnvironment) -> CheckResult[conflict_pb2.Conflict]:
     found = await fetch_conflicts(stage.client(GLOBAL), ZONE_A1)
-    return Seen(f"{len(found)} open conflicts at {GLOBAL}", found[0] if found else None)
+    return CheckResult(f"{len(found)} open conflicts at {GLOBAL}", found[0] if found else None)
 
 
-def _show_conflict(stage: Stage, conflict: conflict_pb2.Conflict) -> None:
+def _show_conflict(stage: TourEnvironment, conflict: conflict_pb2.Conflict) -> None:
     rows = []
     for candidate in conflict.values:
         channel = document_of(candidate.value)["components"][COMPONENT]["configuration"]["radio"]["channel"]

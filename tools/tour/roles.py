@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from souverix.client import AsyncClient
 from souverix.v1 import access_pb2, options_pb2
-from tools.tour.stage import GLOBAL, Stage, administrator, new_request_id
+from tools.tour.stage import GLOBAL, TourEnvironment, administrator, new_request_id
 
 DOMAIN_ADMIN = options_pb2.ROLE_DOMAIN_ADMIN
 
 
-async def give_role(
+async def grant_role(
     client: AsyncClient, domain: str, role: options_pb2.Role, members: Sequence[str], reason: str
 ) -> str:
     """Grants `role` to `members` in `domain` and its subtree, and returns the role binding's name."""
@@ -26,7 +26,7 @@ async def give_role(
     return reply.binding.name
 
 
-async def appoint(stage: Stage, domain: str) -> None:
+async def grant_domain_admin(stage: TourEnvironment, domain: str) -> None:
     """The federation's administrator gives a domain's administrator its role. Raises `ApiError`."""
     chief = stage.client(domain, of=GLOBAL)
-    await give_role(chief, domain, DOMAIN_ADMIN, [administrator(domain)], "administers the domain")
+    await grant_role(chief, domain, DOMAIN_ADMIN, [administrator(domain)], "administers the domain")

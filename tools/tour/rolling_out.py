@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from souverix.client import AsyncClient
 from souverix.v1 import node_pb2, rollout_pb2
 from tools.lab.display import duration
-from tools.tour.questions import node_at
-from tools.tour.shell import play_line, shown, souverixctl
-from tools.tour.stage import REGION_A, ZONE_A1, ZONE_A2, Seen, Stage
+from tools.tour.questions import fetch_node
+from tools.tour.shell import display_path, run_checked, souverixctl
+from tools.tour.stage import REGION_A, ZONE_A1, ZONE_A2, CheckResult, TourEnvironment
 
 COMPONENT = "till"
 
@@ -24,7 +24,7 @@ TILLS = {CANARY: ZONE_A2, "till-2": ZONE_A2, "till-3": ZONE_A1, "till-4": ZONE_A
 POLICY = f"{REGION_A}/tills"
 
 
-async def roll_out(stage: Stage) -> str:
+async def roll_out(stage: TourEnvironment) -> str:
     """Offers a good version, a bad one, and the next one, and cuts off a zone while it is updating."""
     region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
     for node, domain in TILLS.items():
@@ -33,7 +33,7 @@ async def roll_out(stage: Stage) -> str:
 
     await _offer(stage, "5.0", "good")
     ctl = souverixctl(stage, REGION_A)
-    await play_line(
+    await run_checked(
         stage,
         f"{ctl} create policy {POLICY} --node-tag {COMPONENT} --version {COMPONENT}=5.0 --soak-time 1s "
         f"--wave 'canary: id = {CANARY}'",
@@ -42,13 +42,13 @@ async def roll_out(stage: Stage) -> str:
     stage.display.happened("all tills are running version 5.0", first_s)
 
     await _offer(stage, "5.1", "bad")
-    await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.1")
+    await run_checked(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.1")
     _, paused_s = await stage.until("waiting for the rollout to pause", lambda: _paused(region))
     stage.display.happened("the canary rolled back, and the rollout paused", paused_s)
-    await play_line(stage, f"{ctl} rollout status {POLICY}")
+    await run_checked(stage, f"{ctl} rollout status {POLICY}")
 
     await _offer(stage, "5.2", "good")
-    await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.2")
+    await run_checked(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.2")
     far = [node for node, domain in TILLS.items() if domain == ZONE_A1]
     await stage.until(f"waiting for the first till in {ZONE_A1} to update", lambda: _begun(zone, far, "5.2"))
     stage.cut()
@@ -62,11 +62,11 @@ async def roll_out(stage: Stage) -> str:
         "waiting for the new till to update", lambda: _run(region, [*TILLS, LATE_TILL], "5.2")
     )
     stage.display.happened(f"{LATE_TILL} joined later and received the latest version", late_s)
-    await play_line(stage, f"{ctl} rollout history {POLICY}")
+    await run_checked(stage, f"{ctl} rollout history {POLICY}")
     return f"the bad version stopped at the canary after {duration(paused_s)}; the fix reached all nodes"
 
 
-async def _start_till(stage: Stage, node: str, domain: str) -> None:
+async def _start_till(stage: TourEnvironment, node: str, domain: str) -> None:
     spec = node_pb2.NodeSpec(tags=[COMPONENT])
     await stage.client(domain).call(node_pb2.CreateNodeRequest(domain=domain, node_id=node, spec=spec))
     directory = stage.federation.directory / node
@@ -86,7 +86,7 @@ healthy_s = 0.5
     stage.remember_processes()
 
 
-async def _offer(stage: Stage, version: str, file: str) -> None:
+async def _offer(stage: TourEnvironment, version: str, file: str) -> None:
     """Declares a version at the region, and uploads its content: an archive with one file."""
     archive = stage.federation.directory / f"{COMPONENT}-{version}.tar"
     with tarfile.open(archive, "w") as packed:
@@ -94,34 +94,34 @@ async def _offer(stage: Stage, version: str, file: str) -> None:
         entry.size = len(version)
         packed.addfile(entry, io.BytesIO(version.encode()))
     ctl, artifact_id = souverixctl(stage, REGION_A), f"{COMPONENT}-{version.replace('.', '-')}"
-    await play_line(
+    await run_checked(
         stage,
         f"{ctl} create artifact {REGION_A}/{artifact_id} --kind package --component {COMPONENT} "
-        f"--component-version {version} --payload {shown(archive)}",
+        f"--component-version {version} --payload {display_path(archive)}",
         quiet=True,
     )
 
 
-async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> Seen[bool]:
+async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> CheckResult[bool]:
     """Looks whether all nodes run a version."""
     versions = {node: await _version(client, node) for node in nodes}
     done = all(running == version for running in versions.values())
     told = ", ".join(f"{node} {running or 'nothing'}" for node, running in versions.items())
-    return Seen(told, done or None)
+    return CheckResult(told, done or None)
 
 
-async def _begun(client: AsyncClient, nodes: Iterable[str], version: str) -> Seen[bool]:
+async def _begun(client: AsyncClient, nodes: Iterable[str], version: str) -> CheckResult[bool]:
     """Looks whether a node runs a version already."""
     versions = [await _version(client, node) for node in nodes]
-    return Seen(", ".join(versions), version in versions or None)
+    return CheckResult(", ".join(versions), version in versions or None)
 
 
 async def _version(client: AsyncClient, node: str) -> str:
-    return (await node_at(client, node)).actual_state.reported_version
+    return (await fetch_node(client, node)).actual_state.reported_version
 
 
-async def _paused(client: AsyncClient) -> Seen[bool]:
+async def _paused(client: AsyncClient) -> CheckResult[bool]:
     name = f"domains/{REGION_A}/policies/{POLICY.partition('/')[2]}"
     rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
     state = rollout_pb2.RolloutState.Name(rollout.state).removeprefix("ROLLOUT_STATE_")
-    return Seen(f"the rollout is {state}", rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED or None)
+    return CheckResult(f"the rollout is {state}", rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED or None)

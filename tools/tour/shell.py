@@ -9,31 +9,31 @@ import sys
 from pathlib import Path
 
 from souverix.trust.identity import Kind
-from tools.tour.stage import WAIT_S, Stage, administrator, expect
+from tools.tour.stage import WAIT_S, TourEnvironment, administrator, expect
 
 #: The project's directory, in which the command lines are run.
 PROJECT = Path(__file__).resolve().parent.parent.parent
 
 
-def shown(path: Path) -> str:
+def display_path(path: Path) -> str:
     """The path of a program or file, relative to the project's directory if possible, and quoted for the shell."""
     return shlex.quote(str(path.relative_to(PROJECT) if path.is_relative_to(PROJECT) else path))
 
 
 def program(name: str) -> str:
     """The path of a program of the project."""
-    return shown(Path(sys.executable).parent / name)
+    return display_path(Path(sys.executable).parent / name)
 
 
-def certificate(stage: Stage, domain: str) -> Path:
+def certificate(stage: TourEnvironment, domain: str) -> Path:
     """Directory with the certificate of a domain's administrator."""
     user = administrator(domain).removeprefix("user:")
     return stage.federation.certificates.leaf(domain, Kind.USER, user)
 
 
-def souverixctl(stage: Stage, domain: str) -> str:
+def souverixctl(stage: TourEnvironment, domain: str) -> str:
     """The beginning of a command line with which a domain's administrator calls its controller."""
-    tls = shown(certificate(stage, domain))
+    tls = display_path(certificate(stage, domain))
     return f"{program('souverixctl')} --server {stage.federation.server(domain)} --tls {tls}"
 
 
@@ -56,7 +56,7 @@ async def run(text: str) -> tuple[int, str]:
     return process.returncode or 0, output.decode(errors="replace").strip()
 
 
-async def play_line(stage: Stage, text: str, *, quiet: bool = False) -> str:
+async def run_checked(stage: TourEnvironment, text: str, *, quiet: bool = False) -> str:
     """Runs a command line and returns its output. Raises `StepFailed` if it fails.
 
     Shows the line and its output, unless `quiet` is set.

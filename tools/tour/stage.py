@@ -92,7 +92,7 @@ class StepFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen(Generic[T]):
+class CheckResult(Generic[T]):
     """The result of a check. `value` is set once the expected state is reached."""
 
     text: str
@@ -117,7 +117,7 @@ def new_request_id(what: str) -> str:
 
 
 @dataclass(slots=True)
-class Stage:
+class TourEnvironment:
     """Everything that a step needs."""
 
     display: Display
@@ -176,7 +176,7 @@ class Stage:
             link.heal()
 
     async def until(
-        self, what: str, look: Callable[[], Awaitable[Seen[T]]], timeout_s: float = WAIT_S
+        self, what: str, look: Callable[[], Awaitable[CheckResult[T]]], timeout_s: float = WAIT_S
     ) -> tuple[T, float]:
         """Calls `look` until it returns a value.
 
@@ -187,7 +187,7 @@ class Stage:
                 try:
                     seen = await look()
                 except ApiError as error:
-                    seen = Seen(f"{what}: {error.code.name}: {error.message}")
+                    seen = CheckResult(f"{what}: {error.code.name}: {error.message}")
                 if seen.value is not None:
                     return seen.value, line.elapsed_s
                 line.show(seen.text, seen.share)
@@ -224,7 +224,7 @@ class Stage:
 
 
 @contextlib.asynccontextmanager
-async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
+async def create_environment(directory: Path, display: Display) -> AsyncIterator[TourEnvironment]:
     """Creates all files; starts no process. Everything is stopped when the block ends."""
     federation = LocalFederation(
         directory,
@@ -243,7 +243,7 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         federation.lay_out()
         federation.configure(REGION_A, f"log.lease_ttl_s = {LEASE_TTL_S}")
         stack.callback(federation.stop)
-        set_up = Stage(display, federation, links)
+        set_up = TourEnvironment(display, federation, links)
         stack.push_async_callback(set_up.close_clients)
         yield set_up
 

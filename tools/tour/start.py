@@ -6,8 +6,8 @@ import asyncio
 
 from souverix.v1 import authority_pb2, controller_pb2
 from tools.tour.browsing import open_console
-from tools.tour.questions import fetch_domains, peers_of, status_of
-from tools.tour.roles import appoint
+from tools.tour.questions import fetch_domains, fetch_peers, fetch_status
+from tools.tour.roles import grant_domain_admin
 from tools.tour.stage import (
     GLOBAL,
     ISLAND,
@@ -17,13 +17,13 @@ from tools.tour.stage import (
     SIMULATED,
     TREE,
     ZONE_A1,
-    Seen,
-    Stage,
+    CheckResult,
+    TourEnvironment,
     administrator,
 )
 
 
-async def start(stage: Stage) -> str:
+async def start(stage: TourEnvironment) -> str:
     """Starts the processes and waits until every node is known at global."""
     federation = stage.federation
     starting = asyncio.create_task(asyncio.to_thread(federation.start_all))
@@ -41,7 +41,7 @@ async def start(stage: Stage) -> str:
     _, took_s = await stage.until("waiting for the controllers to sync", lambda: _level(stage))
     stage.display.happened(f"all connected domains are in sync; {ISLAND} is air-gapped", took_s)
     for plan in LINKED:
-        await appoint(stage, plan.domain)
+        await grant_domain_admin(stage, plan.domain)
     stage.display.happened(f"{administrator(GLOBAL)} granted domain-admin to each connected domain's administrator")
     await open_console(stage)
 
@@ -56,44 +56,45 @@ async def start(stage: Stage) -> str:
     return f"{len(LINKED)} links in sync, {NODES} nodes visible at global"
 
 
-async def _leaders(stage: Stage) -> Seen[bool]:
+async def _leaders(stage: TourEnvironment) -> CheckResult[bool]:
     found = 0
     for plan in TREE:
         # Roles are given later. Until then, only the administrators in the controllers' configuration may call.
         of = ISLAND if plan.air_gapped else GLOBAL
         answers = await asyncio.gather(
-            *(status_of(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)), return_exceptions=True
+            *(fetch_status(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)),
+            return_exceptions=True,
         )
         statuses = [a for a in answers if isinstance(a, controller_pb2.GetStatusResponse)]
         complete = len(statuses) == plan.replicas
         found += complete and any(status.leader for status in statuses)
     done = True if found == len(TREE) else None
-    return Seen(f"leaders elected {found}/{len(TREE)}", done, found / len(TREE))
+    return CheckResult(f"leaders elected {found}/{len(TREE)}", done, found / len(TREE))
 
 
-async def _level(stage: Stage) -> Seen[bool]:
+async def _level(stage: TourEnvironment) -> CheckResult[bool]:
     known = {domain.id for domain in await fetch_domains(stage.client(GLOBAL))}
     waiting = []
     for plan in LINKED:
-        peer = (await peers_of(stage.client(plan.parent, of=GLOBAL))).get(plan.controller)
+        peer = (await fetch_peers(stage.client(plan.parent, of=GLOBAL))).get(plan.controller)
         if peer is None or plan.domain not in known or peer.state != controller_pb2.PEER_STATE_LIVE:
             waiting.append(plan.domain)
     links = len(LINKED)
     seen = f"links in sync {links - len(waiting)}/{links}"
     if waiting:
         seen += f", waiting for {', '.join(waiting)}"
-    return Seen(seen, None if waiting else True, 1 - len(waiting) / links)
+    return CheckResult(seen, None if waiting else True, 1 - len(waiting) / links)
 
 
-async def _visible(stage: Stage) -> Seen[bool]:
+async def _visible(stage: TourEnvironment) -> CheckResult[bool]:
     counts = {d.id: d.summary.node_count for d in await fetch_domains(stage.client(GLOBAL))}
     total = sum(counts.values())
     parts = ", ".join(f"{zone} {counts.get(zone, 0)}" for zone in SIMULATED)
     seen = f"nodes visible at global {total}/{NODES} ({parts})"
-    return Seen(seen, True if total == NODES else None, total / NODES)
+    return CheckResult(seen, True if total == NODES else None, total / NODES)
 
 
-async def _show_tree(stage: Stage) -> None:
+async def _show_tree(stage: TourEnvironment) -> None:
     rows = []
     depth: dict[str, int] = {}
     for domain in await fetch_domains(stage.client(GLOBAL)):

@@ -12,10 +12,10 @@ from souverix.client import ApiError
 from tools.lab.display import duration
 from tools.tour.airgap import cross_the_gap
 from tools.tour.command import command_from_global
-from tools.tour.partition import cut_off, write_on_both_sides
+from tools.tour.partition import partition_zone, write_on_both_sides
 from tools.tour.reconciliation import heal_and_converge
 from tools.tour.rolling_out import roll_out
-from tools.tour.stage import Stage, StepFailed
+from tools.tour.stage import StepFailed, TourEnvironment
 from tools.tour.start import start
 from tools.tour.takeover import kill_the_leader
 
@@ -26,7 +26,7 @@ class Step:
 
     title: str
     about: str
-    play: Callable[[Stage], Awaitable[str]]
+    play: Callable[[TourEnvironment], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +40,8 @@ class Outcome:
     took_s: float
 
 
-async def _partition_and_heal(stage: Stage) -> str:
-    await cut_off(stage)
+async def _partition_and_heal(stage: TourEnvironment) -> str:
+    await partition_zone(stage)
     await write_on_both_sides(stage)
     return await heal_and_converge(stage)
 
@@ -78,7 +78,7 @@ STEPS: Sequence[Step] = (
 )
 
 
-async def play(stage: Stage, steps: int = len(STEPS)) -> list[Outcome]:
+async def run_steps(stage: TourEnvironment, steps: int = len(STEPS)) -> list[Outcome]:
     """Runs the first `steps` steps until one fails."""
     outcomes = []
     for number, step in enumerate(STEPS[:steps], 1):
@@ -101,7 +101,7 @@ async def play(stage: Stage, steps: int = len(STEPS)) -> list[Outcome]:
     return outcomes
 
 
-def show_summary(stage: Stage, outcomes: Sequence[Outcome]) -> None:
+def show_summary(stage: TourEnvironment, outcomes: Sequence[Outcome]) -> None:
     """Prints one line for each step."""
     stage.display.blank()
     rows = [

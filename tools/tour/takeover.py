@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from souverix.client import AsyncClient
 from souverix.v1 import controller_pb2, policy_pb2
 from tools.lab.display import duration
-from tools.tour.questions import audit_of, document_of, peers_of, policy_at, status_of
-from tools.tour.roles import DOMAIN_ADMIN, give_role
-from tools.tour.stage import GLOBAL, REGION_A, WAIT_S, Seen, Stage, expect, new_request_id
+from tools.tour.questions import document_of, fetch_audit_records, fetch_peers, fetch_policy, fetch_status
+from tools.tour.roles import DOMAIN_ADMIN, grant_role
+from tools.tour.stage import GLOBAL, REGION_A, WAIT_S, CheckResult, TourEnvironment, expect, new_request_id
 
 #: Number of clients that write at the same time, each its own policy.
 WRITERS = 4
@@ -76,12 +76,12 @@ class Writer:
         self.acknowledged.append(request_id)
 
 
-async def kill_the_leader(stage: Stage) -> str:
+async def kill_the_leader(stage: TourEnvironment) -> str:
     """Kills the leader while clients write, and checks afterwards that every acknowledged write exists."""
     names = [f"counter-{number}" for number in range(1, WRITERS + 1)]
     writers = [Writer(stage.client(REGION_A, f"user:writer-{number}"), name) for number, name in enumerate(names, 1)]
     people = [writer.client.context.principal for writer in writers]
-    await give_role(stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "clients for the failover step")
+    await grant_role(stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "clients for the failover step")
     notes = len(stage.notes)
     tasks = [asyncio.create_task(writer.run(), name=writer.policy) for writer in writers]
     try:
@@ -106,7 +106,9 @@ async def kill_the_leader(stage: Stage) -> str:
     return f"failed over in {duration(took_over_s)}; {total} writes, none lost or duplicated"
 
 
-async def _kill_under_writes(stage: Stage, writers: list[Writer], tasks: list[asyncio.Task[None]]) -> tuple[int, float]:
+async def _kill_under_writes(
+    stage: TourEnvironment, writers: list[Writer], tasks: list[asyncio.Task[None]]
+) -> tuple[int, float]:
     """Kills the leader and waits for the take-over.
 
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
@@ -132,68 +134,68 @@ async def _kill_under_writes(stage: Stage, writers: list[Writer], tasks: list[as
     return leader, gap_s
 
 
-async def _acknowledged(writers: list[Writer], tasks: list[asyncio.Task[None]], wanted: int) -> Seen[bool]:
+async def _acknowledged(writers: list[Writer], tasks: list[asyncio.Task[None]], wanted: int) -> CheckResult[bool]:
     for task in tasks:
         if task.done():
             task.result()
     least = min(len(writer.acknowledged) for writer in writers)
     total = sum(len(writer.acknowledged) for writer in writers)
-    return Seen(f"{total} writes acknowledged", True if least >= wanted else None)
+    return CheckResult(f"{total} writes acknowledged", True if least >= wanted else None)
 
 
-async def _leader(stage: Stage) -> Seen[int]:
+async def _leader(stage: TourEnvironment) -> CheckResult[int]:
     for number in (1, 2):
-        if (await status_of(stage.replica(REGION_A, number))).leader:
-            return Seen(f"r{number}", number)
-    return Seen("no replica is leader")
+        if (await fetch_status(stage.replica(REGION_A, number))).leader:
+            return CheckResult(f"r{number}", number)
+    return CheckResult("no replica is leader")
 
 
-async def _is_leader(stage: Stage, number: int) -> Seen[bool]:
-    status = await status_of(stage.replica(REGION_A, number))
-    return Seen(f"r{number} is waiting for the old leader's lease to expire", status.leader or None)
+async def _is_leader(stage: TourEnvironment, number: int) -> CheckResult[bool]:
+    status = await fetch_status(stage.replica(REGION_A, number))
+    return CheckResult(f"r{number} is waiting for the old leader's lease to expire", status.leader or None)
 
 
-async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
+async def _check_nothing_lost(stage: TourEnvironment, writers: list[Writer]) -> None:
     """Compares the acknowledged writes with the values and the audit log of the region, and then with global."""
     for writer in writers:
         count = len(writer.acknowledged)
-        policy = await policy_at(stage.client(REGION_A), writer.name)
+        policy = await fetch_policy(stage.client(REGION_A), writer.name)
         value = int(document_of(policy.spec.components["counter"].configuration)["count"])
         expect(value == count, f"the counter in {writer.name} is {value}, but {count} writes were acknowledged")
-        records = await audit_of(stage.client(REGION_A), REGION_A, writer.name)
+        records = await fetch_audit_records(stage.client(REGION_A), REGION_A, writer.name)
         found = Counter(record.request_id for record in records)
         lost = [request for request in writer.acknowledged if not found[request]]
         twice = [request for request in writer.acknowledged if found[request] > 1]
         expect(not lost, f"{writer.name}: {len(lost)} acknowledged writes are lost: {lost[:3]}")
         expect(not twice, f"{writer.name}: {len(twice)} writes were applied twice: {twice[:3]}")
 
-    async def at_global() -> Seen[bool]:
+    async def at_global() -> CheckResult[bool]:
         level = 0
         for writer in writers:
-            policy = await policy_at(stage.client(GLOBAL), writer.name)
+            policy = await fetch_policy(stage.client(GLOBAL), writer.name)
             level += policy.spec.components["counter"].configuration["count"] == len(writer.acknowledged)
-        return Seen(f"{level}/{WRITERS} counters are up to date at {GLOBAL}", True if level == WRITERS else None)
+        return CheckResult(f"{level}/{WRITERS} counters are up to date at {GLOBAL}", True if level == WRITERS else None)
 
     _, took_s = await stage.until(f"waiting for the writes to reach {GLOBAL}", at_global)
     stage.display.happened(f"all writes were replicated to {GLOBAL}", took_s)
 
 
-async def _back_to_two(stage: Stage) -> None:
+async def _back_to_two(stage: TourEnvironment) -> None:
     """Waits until the killed replica is a standby again, and every child of the region is linked to the new leader."""
 
-    async def standing() -> Seen[bool]:
-        statuses = [await status_of(stage.replica(REGION_A, number)) for number in (1, 2)]
-        links = (await peers_of(stage.client(REGION_A))).values()
+    async def standing() -> CheckResult[bool]:
+        statuses = [await fetch_status(stage.replica(REGION_A, number)) for number in (1, 2)]
+        links = (await fetch_peers(stage.client(REGION_A))).values()
         live = sum(peer.state == controller_pb2.PEER_STATE_LIVE for peer in links)
         leaders = sum(status.leader for status in statuses)
         done = leaders == 1 and live == len(links)
-        return Seen(f"{live}/{len(links)} links of {REGION_A} live", done or None)
+        return CheckResult(f"{live}/{len(links)} links of {REGION_A} live", done or None)
 
     _, took_s = await stage.until("waiting for the region to recover", standing)
     stage.display.happened("the killed replica rejoined as a standby, and all peers have reconnected", took_s)
 
 
-async def _remove(stage: Stage, names: list[str]) -> None:
+async def _remove(stage: TourEnvironment, names: list[str]) -> None:
     """Deletes the counters, so that they do not distract anybody who tries the federation afterwards."""
     client = stage.client(REGION_A)
     for name in names:

@@ -37,8 +37,8 @@ from souverix.v1 import (
 )
 from tests.fleet.corruption.damage import damage_file
 from tests.fleet.fleet import Fleet
-from tests.fleet.replication import create_nodes, create_policy, policies, update_policy
-from tools.lab.clients import reason_of
+from tests.fleet.replication import create_nodes, create_policy, policy_versions, update_policy
+from tools.lab.clients import error_reason
 
 #: The files of each kind of stored state.
 TARGETS = {
@@ -167,7 +167,7 @@ class Trials:
         except grpc.RpcError as error:
             failure = error
         if "state store is corrupt" not in self._root.log:
-            assert reason_of(failure) == "CORRUPT_LOG", failure.details()
+            assert error_reason(failure) == "CORRUPT_LOG", failure.details()
             assert REMEDY.search(failure.details() or ""), failure.details()
         return None
 
@@ -221,7 +221,7 @@ class Trials:
         if target != "checkpoint":
             return "correct" if is_intact else "clear error from the API"
         if not is_complete:
-            assert policies(self._root, "global") == {"sip": "only-logged"}
+            assert policy_versions(self._root, "global") == {"sip": "only-logged"}
             self._root.stop()
             self._start()
             assert self._compare_answers(image), "the checkpoint was not rebuilt"

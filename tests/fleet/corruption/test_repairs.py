@@ -14,7 +14,7 @@ from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import StoreFileCorrupt
 from tests.fleet.fleet import Controller, Fleet
-from tests.fleet.replication import assert_log_verifies, create_nodes, create_policy, policies, rejected
+from tests.fleet.replication import assert_log_verifies, create_nodes, create_policy, policy_versions, raises_rpc_error
 
 
 def damage_stored_nodes(controller: Controller) -> None:
@@ -33,7 +33,7 @@ def test_flipped_bit_in_the_checkpoint_is_repaired_at_startup(fleet: Fleet) -> N
 
     zone.start()
 
-    assert policies(zone, "global") == {"sip": "release-AAAA"}
+    assert policy_versions(zone, "global") == {"sip": "release-AAAA"}
     assert "state store is corrupt" in zone.log
     assert_log_verifies(zone)
 
@@ -44,14 +44,14 @@ def test_running_controller_repairs_its_checkpoint_but_does_not_loop(fleet: Flee
     fleet.advance(seconds=6)
 
     damage_stored_nodes(root)
-    with rejected(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
+    with raises_rpc_error(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
         assert_log_verifies(root)
     fleet.advance(seconds=10)
     assert root.node("n-0").id == "n-0"
     assert_log_verifies(root)
 
     damage_stored_nodes(root)
-    with rejected(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
+    with raises_rpc_error(grpc.StatusCode.INTERNAL, "CORRUPT_STORE"):
         assert_log_verifies(root)
     with pytest.raises(StoreFileCorrupt):
         fleet.advance(seconds=10)
@@ -70,7 +70,7 @@ def test_replay_of_a_damaged_log_is_rejected_and_the_state_is_kept(fleet: Fleet)
     assert "CORRUPT_LOG" in root.ctl("federation replay-log", root.id, code=None).err
     fleet.advance(seconds=10)
 
-    assert policies(root, "global") == {"sip": "release-AAAA"}
+    assert policy_versions(root, "global") == {"sip": "release-AAAA"}
     assert "log-damaged" in root.ctl("get attention").out
     assert "found 2 integrity errors" in root.ctl("audit verify", code=8).err
 

@@ -32,8 +32,8 @@ from tests.fleet.fleet import JOIN_TIME_S, Controller
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.truth import PARENTS, NodeState
 from tests.fleet.ground_truth.world import NO_ANSWER, World
-from tests.fleet.replication import create_policy, policies
-from tests.process.secret_search import files_with
+from tests.fleet.replication import create_policy, policy_versions
+from tests.process.secret_search import files_leaking
 from tests.support.fakes.memory_channel import current_machine
 from tools.lab.stubs import Stub
 
@@ -261,10 +261,10 @@ class Theft:
     def check_ended(self) -> None:
         """Checks that all controllers on the stolen branch follow the new host, and that the thief learned nothing."""
         for name in sorted(self._subtree.union(_list_path(self._domain))):
-            if AFTER_REPLACEMENT not in policies(self._world.controllers[name], self._domain):
+            if AFTER_REPLACEMENT not in policy_versions(self._world.controllers[name], self._domain):
                 raise FalseClaim(f"theft: {name} does not follow the new host")
         for policy_id in (AFTER_REVOCATION, AFTER_REPLACEMENT):
-            if files_with(self._host.directory, policy_id):
+            if files_leaking(self._host.directory, policy_id):
                 raise FalseClaim(f"theft: the revoked host has received {policy_id}")
 
 

@@ -10,16 +10,16 @@ import pytest
 from souverix.cli import completion
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, Silence, completions
+from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController, completions
 
-END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
+END = ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough")
 
 
-@pytest.mark.parametrize("answer", [END, Silence()])
+@pytest.mark.parametrize("answer", [END, NoReply()])
 async def test_completion_times_out_quickly_and_silently(
     serve: Serve,
     controller: ScriptedController,
-    answer: Fail | Silence,
+    answer: ErrorReply | NoReply,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:

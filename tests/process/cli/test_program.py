@@ -15,7 +15,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM
 from souverix.v1 import audit_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import ScriptedController, Silence
+from tests.unit.cli.scripted import NoReply, ScriptedController
 from tools.lab.waiting import DEADLINE_S
 
 COMMAND = (sys.executable, "-m", "souverix.cli.main")
@@ -96,7 +96,7 @@ def test_the_bash_script_is_valid_bash() -> None:
 async def test_interrupted_watch_exits_quietly(serve: Serve, controller: ScriptedController) -> None:
     entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(record={"principal": "user:c1"}))
     bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
-    controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
+    controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, NoReply()])
     process = await asyncio.create_subprocess_exec(
         *COMMAND, "get", "audit", "-w", "--server", await serve(controller),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,

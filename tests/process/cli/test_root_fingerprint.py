@@ -6,14 +6,14 @@ import asyncio
 import subprocess
 from pathlib import Path
 
-from tests.unit.cli.pki_steps import at as at
 from tests.unit.cli.pki_steps import pki
+from tests.unit.cli.pki_steps import workdir as workdir
 
 
-async def test_the_root_is_encrypted_and_its_fingerprint_is_printed(at: Path) -> None:
+async def test_the_root_is_encrypted_and_its_fingerprint_is_printed(workdir: Path) -> None:
     ran = await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "root")
-    assert b"ENCRYPTED" in (at / "root" / "ca-key.pem").read_bytes()
-    assert (at / "root" / "ca-key.pem").stat().st_mode & 0o777 == 0o600
+    assert b"ENCRYPTED" in (workdir / "root" / "ca-key.pem").read_bytes()
+    assert (workdir / "root" / "ca-key.pem").stat().st_mode & 0o777 == 0o600
     command = ["openssl", "x509", "-in", "root/roots.pem", "-noout", "-fingerprint", "-sha256"]
     told = await asyncio.to_thread(subprocess.check_output, command, text=True)
     digits = told.strip().partition("=")[2].replace(":", "").lower()

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser
 
-from tests.process.console.stage import Stage, staged
+from tests.process.console.stage import SampleFederation, run_sample_federation
 from tools.lab.browser import chromium
 
 
 @pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SampleFederation]:
     """A federation for one module, so that no test depends on which others its worker has run."""
-    with staged(tmp_path_factory.mktemp("stage")) as stage:
+    with run_sample_federation(tmp_path_factory.mktemp("stage")) as stage:
         yield stage
 
 

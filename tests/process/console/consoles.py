@@ -16,7 +16,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 
 @contextmanager
-def showing(ctl: Ctl) -> Iterator[str]:
+def run_console(ctl: Ctl) -> Iterator[str]:
     """Runs the console, and gives the address that it prints."""
     process = ctl.start("console")
     assert process.stdout is not None
@@ -42,37 +42,37 @@ def http_client(address: str, roots: Path | None = None) -> httpx.Client:
     )
 
 
-class Person:
+class ConsoleUser:
     """Somebody with a browser."""
 
     def __init__(self, browser: httpx.Client) -> None:
         self._browser = browser
 
     def read(self, page: str) -> str:
-        return text_of(self._browser.get(page))
+        return visible_text(self._browser.get(page))
 
     def ask(self, action: str, **form: str) -> str:
         """Opens an action, and returns what it would do."""
-        return text_of(self._browser.get(f"/do/{action}", params=form))
+        return visible_text(self._browser.get(f"/do/{action}", params=form))
 
     def do(self, action: str, **form: str) -> str:
         """Confirms an action, and returns the page that follows."""
         asked = self._browser.get(f"/do/{action}", params=form)
-        sent = {**fields_in(asked), "reason": "a test", **form}
-        return text_of(self._browser.post(f"/do/{action}", data=sent))
+        sent = {**form_fields(asked), "reason": "a test", **form}
+        return visible_text(self._browser.post(f"/do/{action}", data=sent))
 
 
 def wait_for_update(browser: httpx.Client, page: str, expected: str) -> str:
     """Asks as an open page does until it has a text. Returns all that it says then."""
 
     def updated() -> str:
-        text = text_of(browser.get("/live", params={"page": page}))
+        text = visible_text(browser.get("/live", params={"page": page}))
         return text if expected in text else ""
 
     return wait_until(updated, expected)
 
 
-def fields_in(page: httpx.Response) -> dict[str, str]:
+def form_fields(page: httpx.Response) -> dict[str, str]:
     """What a browser sends when the first button of a page's form is pressed."""
     patterns = (
         r'<(?:input|button) (?!type="checkbox")[^>]*name="([\w-]+)"[^>]* value="([^"]*)"',
@@ -83,14 +83,14 @@ def fields_in(page: httpx.Response) -> dict[str, str]:
     return {name: html.unescape(value) for each in patterns for name, value in re.findall(each, page.text)}
 
 
-def text_of(page: httpx.Response) -> str:
+def visible_text(page: httpx.Response) -> str:
     """What a person reads on a page."""
     return " ".join(html.unescape(re.sub(r"(?s)<style>.*?</style>|<[^>]+>", " ", page.text)).split())
 
 
 @contextmanager
-def console_of(ctl: Ctl) -> Iterator[Person]:
+def open_user_console(ctl: Ctl) -> Iterator[ConsoleUser]:
     """Somebody who has opened a console of their own."""
-    with showing(ctl) as address, http_client(address) as browser:
+    with run_console(ctl) as address, http_client(address) as browser:
         browser.get(address)
-        yield Person(browser)
+        yield ConsoleUser(browser)

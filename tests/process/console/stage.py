@@ -33,10 +33,10 @@ from souverix.v1 import (
     rollout_pb2,
     vulnerability_pb2,
 )
-from tests.process.console.consoles import Person, http_client
+from tests.process.console.consoles import ConsoleUser, http_client
 from tests.process.ctl import Ctl
-from tests.support.builders.advisories import affected, record
-from tests.support.builders.feeds import archive_of
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_zip
 from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -78,7 +78,7 @@ _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.
 _TIMEOUT = f"{DEADLINE_S:.0f}s"
 
 
-class Stage:
+class SampleFederation:
     """The running federation. `at` is the domain whose controller is asked; by default, that of the person's role."""
 
     def __init__(self, federation: LocalFederation, stack: ExitStack) -> None:
@@ -127,8 +127,8 @@ class Stage:
         self._stack.enter_context(client).get(address, follow_redirects=False)
         return client
 
-    def person(self, user: str = ADMIN, at: str = "") -> Person:
-        return Person(self.http(user, at))
+    def person(self, user: str = ADMIN, at: str = "") -> ConsoleUser:
+        return ConsoleUser(self.http(user, at))
 
     def count(self, text: str = "", at: str = TOP) -> int:
         """Returns how many nodes match a filter."""
@@ -178,7 +178,7 @@ class Stage:
 
 
 @contextmanager
-def staged(directory: Path) -> Iterator[Stage]:
+def run_sample_federation(directory: Path) -> Iterator[SampleFederation]:
     """Runs the federation."""
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
@@ -188,7 +188,7 @@ def staged(directory: Path) -> Iterator[Stage]:
     ]
     federation = LocalFederation(directory, plans, admins=[f"user:{ADMIN}"])
     with ExitStack() as stack:
-        stage = Stage(federation, stack)
+        stage = SampleFederation(federation, stack)
         stack.enter_context(federation)
         with patch("tools.lab.federation.start_process", forked_programs.start_process):
             _start(stage)
@@ -200,7 +200,7 @@ def staged(directory: Path) -> Iterator[Stage]:
         yield stage
 
 
-def _start(stage: Stage) -> None:
+def _start(stage: SampleFederation) -> None:
     federation = stage.federation
     for domain in SIMULATED:
         federation.configure(domain, _CONNECTIVITY)
@@ -226,7 +226,7 @@ def _start(stage: Stage) -> None:
     wait_until(lambda: stage.count("phase = ACTIVE") == nodes, "all nodes at the top")
 
 
-def _declare(stage: Stage) -> None:
+def _declare(stage: SampleFederation) -> None:
     for source, target, kind in (
         (CRANE, GATEWAY, "signaling"),
         (NODE, BUOY, "media"),
@@ -242,17 +242,17 @@ def _declare(stage: Stage) -> None:
     stage.request_enrollment(HARBOUR, "pier-1", "pier-2", "pier-3")
 
 
-def _import_advisory(stage: Stage) -> None:
-    advisory = record(
+def _import_advisory(stage: SampleFederation) -> None:
+    advisory = osv_record(
         "x_TEST-1",
-        affected("PyPI", "grpcio", "introduced=0"),
+        osv_affected("PyPI", "grpcio", "introduced=0"),
         aliases=[FLAW],
         summary="An invented flaw",
         severity=[{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:N/A:N"}],
         modified=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
     )
     archive = stage.federation.directory / "advisories.zip"
-    archive.write_bytes(archive_of([advisory]))
+    archive.write_bytes(build_zip([advisory]))
     stage.run(f"create advisories {archive}")
 
     def is_found(at: str) -> bool:
@@ -264,7 +264,7 @@ def _import_advisory(stage: Stage) -> None:
         wait_until(partial(is_found, at), f"the flaw at {at}")
 
 
-def _write_on_both_sides(stage: Stage) -> None:
+def _write_on_both_sides(stage: SampleFederation) -> None:
     """Makes conflicts: region and zone change the same policies while they are cut off from each other."""
     for name in CONTESTED:
         policy = f"{HARBOUR}/{name} --node-tag {name} --config app:channel=1 --config app:band=5"
@@ -283,7 +283,7 @@ def _write_on_both_sides(stage: Stage) -> None:
     )
 
 
-def _roll_out(stage: Stage) -> None:
+def _roll_out(stage: SampleFederation) -> None:
     """Creates a completed rollout, a job that a failure has paused, and a regional rollout that runs for a day."""
     wait = partial(stage.ctl(ADMIN, HARBOUR), "wait")
     stage.run(f"set node {HARBOUR}-n14 --tag voice --tag clock", HARBOUR)
@@ -306,7 +306,7 @@ def _roll_out(stage: Stage) -> None:
     wait_until(is_at_rest, "the first wave soaks in all domains")
 
 
-def _disturb(stage: Stage) -> None:
+def _disturb(stage: SampleFederation) -> None:
     why = "--reason 'its disk reports errors' --exit-condition 'a new disk'"
     stage.run(f"set lifecycle {SICK} quarantine {why}", HARBOUR)
     stage.run(f"command ping {NODE}", HARBOUR)
@@ -317,7 +317,7 @@ def _disturb(stage: Stage) -> None:
     _wait_for_sboms(stage)
 
 
-def _wait_for_sboms(stage: Stage) -> None:
+def _wait_for_sboms(stage: SampleFederation) -> None:
     request = artifact_pb2.FindAffectedNodesRequest(domain=HARBOUR, purl="openssl")
     client = stage.client(ADMIN, HARBOUR)
     wait_until(lambda: not client.call(request).counts.unknown_not_read, "the SBOMs of the harbour")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.process.console.consoles import Person, console_of
+from tests.process.console.consoles import ConsoleUser, open_user_console
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -29,22 +29,22 @@ replay_backlog = 2
 
 
 @dataclass
-class Running:
+class ConsoleHarness:
     ctl: Ctl
     #: The link of the gateway to its controller.
     link: LinkProxy
-    operator: Person
+    operator: ConsoleUser
     #: May look, and nothing else.
-    guest: Person
+    guest: ConsoleUser
     #: The operator, at the controller of the zone.
-    local: Person
+    local: ConsoleUser
 
     def waits_for(self, page: str, expected: str) -> None:
         wait_until(lambda: expected in self.operator.read(page), f"{expected!r} on {page}")
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleHarness]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     directory = tmp_path_factory.mktemp("federation")
     federation = LocalFederation(directory, plans)
@@ -60,105 +60,107 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         federation.start_agent(ZONE, GATEWAY, *often, server=link.endpoint)
         top = ctl(TOP, "operator")
         top("create", "role-binding", TOP, "--role", "viewer", "--member", "user:guest")
-        people = [stack.enter_context(console_of(each)) for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))]
-        found = Running(top, link, *people)
+        people = [
+            stack.enter_context(open_user_console(each)) for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
+        ]
+        found = ConsoleHarness(top, link, *people)
         for node in (FIRST, SECOND, THIRD, GATEWAY):
             found.waits_for(f"/nodes/{node}", "active")
         yield found
 
 
-def test_node_page_shows_drift_and_the_source_of_each_desired_value(running: Running) -> None:
+def test_node_page_shows_drift_and_the_source_of_each_desired_value(harness: ConsoleHarness) -> None:
     declared = ("--config", "app:log.level=info", "--config", "app:log.files=3", "--config", "app:port=80")
-    running.ctl("create", "policy", f"{ZONE}/base", *declared)
-    running.ctl("command", "apply-desired", FIRST, "--wait")
-    running.ctl("set", "domain", ZONE, "--observe-only")
-    running.ctl("set", "policy", f"{ZONE}/base", "--config", "app:log.level=debug", *declared[2:])
-    running.waits_for(f"/nodes/{FIRST}", "app:log.level debug by policy base of zone why?")
-    shown = running.operator.read(f"/nodes/{FIRST}")
+    harness.ctl("create", "policy", f"{ZONE}/base", *declared)
+    harness.ctl("command", "apply-desired", FIRST, "--wait")
+    harness.ctl("set", "domain", ZONE, "--observe-only")
+    harness.ctl("set", "policy", f"{ZONE}/base", "--config", "app:log.level=debug", *declared[2:])
+    harness.waits_for(f"/nodes/{FIRST}", "app:log.level debug by policy base of zone why?")
+    shown = harness.operator.read(f"/nodes/{FIRST}")
     differing, _, same = shown.partition("Other values")
     assert "app:log.files" not in differing
     assert "app:log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
-    running.ctl("set", "domain", ZONE, "--no-observe-only")
-    running.waits_for(f"/nodes/{FIRST}", "autonomous action")
-    running.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
-    running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
+    harness.ctl("set", "domain", ZONE, "--no-observe-only")
+    harness.waits_for(f"/nodes/{FIRST}", "autonomous action")
+    harness.ctl("set", "desired-state", FIRST, "--version", "app=2.0")
+    harness.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
 
 
-def test_node_packages_are_searchable(running: Running) -> None:
-    found = running.operator.read(f"/nodes/{FIRST}/packages?name=SSL")
+def test_node_packages_are_searchable(harness: ConsoleHarness) -> None:
+    found = harness.operator.read(f"/nodes/{FIRST}/packages?name=SSL")
     assert "Packages: 1 " in found
     assert "pkg:deb/debian/openssl@" in found
 
 
-def test_reconnecting_node_shows_backlog_progress(running: Running) -> None:
+def test_reconnecting_node_shows_backlog_progress(harness: ConsoleHarness) -> None:
     page = f"/nodes/{GATEWAY}"
-    running.waits_for(page, "live")
-    running.link.cut()
-    running.waits_for(page, "autonomous for")
-    running.link.heal()
-    wait_until(lambda: "reports received" in running.local.read(page), "the backlog")
-    running.waits_for(page, "live for")
+    harness.waits_for(page, "live")
+    harness.link.cut()
+    harness.waits_for(page, "autonomous for")
+    harness.link.heal()
+    wait_until(lambda: "reports received" in harness.local.read(page), "the backlog")
+    harness.waits_for(page, "live for")
 
 
-def test_bulk_command_shows_the_node_count_before_sending(running: Running) -> None:
+def test_bulk_command_shows_the_node_count_before_sending(harness: ConsoleHarness) -> None:
     form = {"domain": TOP, "filter": f"id = {FIRST} OR id = {SECOND}"}
-    assert "2 nodes" in running.operator.read(f"/domains/{TOP}/nodes?filter={form['filter']}")
-    asked = running.operator.ask("ping", **form)
+    assert "2 nodes" in harness.operator.read(f"/domains/{TOP}/nodes?filter={form['filter']}")
+    asked = harness.operator.ask("ping", **form)
     assert "2 nodes Domain Delivered now" in asked
     assert f"{ZONE} 2" in asked
-    assert "has changed since" in running.operator.do("ping", **form, previewed="of 1 node")
-    command = running.operator.do("ping", **form)
+    assert "has changed since" in harness.operator.do("ping", **form, previewed="of 1 node")
+    command = harness.operator.do("ping", **form)
     assert "Request accepted: Ping" in command
-    running.waits_for(f"/nodes/{SECOND}", "ping succeeded")
-    assert "ping" not in running.operator.read(f"/nodes/{THIRD}")
+    harness.waits_for(f"/nodes/{SECOND}", "ping succeeded")
+    assert "ping" not in harness.operator.read(f"/nodes/{THIRD}")
 
 
-def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> None:
+def test_many_nodes_are_quarantined_and_one_is_released(harness: ConsoleHarness) -> None:
     some = {"domain": TOP, "filter": f"id = {SECOND} OR id = {THIRD}"}
-    offered = running.operator.read(f"/nodes/{THIRD}")
+    offered = harness.operator.read(f"/nodes/{THIRD}")
     assert "Release from quarantine: unavailable while the node is active" in offered
-    running.operator.do("quarantine", **some)
-    running.waits_for(f"/nodes/{SECOND}", "exit condition: an operator has inspected the node")
-    running.waits_for(f"/nodes/{THIRD}", "Quarantine: unavailable while the node is quarantined")
-    running.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
-    running.waits_for(f"/nodes/{THIRD}", "Release from quarantine: unavailable while the node is active")
-    again = running.operator.ask("quarantine", **some)
+    harness.operator.do("quarantine", **some)
+    harness.waits_for(f"/nodes/{SECOND}", "exit condition: an operator has inspected the node")
+    harness.waits_for(f"/nodes/{THIRD}", "Quarantine: unavailable while the node is quarantined")
+    harness.operator.do("release-from-quarantine", name=f"nodes/{THIRD}")
+    harness.waits_for(f"/nodes/{THIRD}", "Release from quarantine: unavailable while the node is active")
+    again = harness.operator.ask("quarantine", **some)
     assert "1 node " in again
     assert "Not possible for 1 resource: quarantine is not allowed from quarantined" in again
-    running.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
+    harness.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
 
 
-def test_maintenance_lasts_for_the_selected_duration(running: Running) -> None:
-    running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
-    running.waits_for(f"/nodes/{THIRD}", "maintenance scheduled a test, until")
-    running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
-    running.waits_for(f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while")
+def test_maintenance_lasts_for_the_selected_duration(harness: ConsoleHarness) -> None:
+    harness.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
+    harness.waits_for(f"/nodes/{THIRD}", "maintenance scheduled a test, until")
+    harness.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
+    harness.waits_for(f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while")
 
 
-def test_unauthorized_user_sees_why_an_action_is_unavailable(running: Running) -> None:
+def test_unauthorized_user_sees_why_an_action_is_unavailable(harness: ConsoleHarness) -> None:
     missing = "requires the operator role in domain zone, but user:guest has viewer in global"
-    card = running.guest.read(f"/nodes/{FIRST}")
+    card = harness.guest.read(f"/nodes/{FIRST}")
     assert f"This {missing}" in card
     assert "souverixctl" not in card
-    assert missing in running.guest.ask("quarantine", name=f"nodes/{FIRST}")
-    assert missing in running.guest.do("quarantine", name=f"nodes/{FIRST}")
-    assert "quarantined" not in running.operator.read(f"/nodes/{FIRST}")
-    assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}?selected=domains/{ZONE}")
+    assert missing in harness.guest.ask("quarantine", name=f"nodes/{FIRST}")
+    assert missing in harness.guest.do("quarantine", name=f"nodes/{FIRST}")
+    assert "quarantined" not in harness.operator.read(f"/nodes/{FIRST}")
+    assert "Only an administrator" in harness.guest.read(f"/domains/{ZONE}?selected=domains/{ZONE}")
 
 
-def test_approval_applies_only_to_the_displayed_content(running: Running) -> None:
+def test_approval_applies_only_to_the_displayed_content(harness: ConsoleHarness) -> None:
     name = f"domains/{TOP}/policies/careful"
-    running.ctl("create", "policy", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
-    running.waits_for(f"/domains/{TOP}/rollouts/careful", "targetVersion: '4.0'")
-    assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
-    running.ctl("delete", "policy", f"{TOP}/careful")
+    harness.ctl("create", "policy", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
+    harness.waits_for(f"/domains/{TOP}/rollouts/careful", "targetVersion: '4.0'")
+    assert "has changed since" in harness.operator.ask("approve-rollout", name=name, etag="old")
+    harness.ctl("delete", "policy", f"{TOP}/careful")
 
 
-def test_domain_authority_is_transferred(running: Running) -> None:
+def test_domain_authority_is_transferred(harness: ConsoleHarness) -> None:
     page = f"/domains/{ZONE}?selected=domains/{ZONE}"
-    assert f"{ZONE}-control is the master-of-record for {ZONE}" in running.operator.read(page)
-    running.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")
-    running.waits_for(page, f"{TOP}-control is the master-of-record for {ZONE}")
-    running.operator.do("force-transfer", domain=ZONE, to=f"{ZONE}-control")
-    running.waits_for(page, f"{ZONE}-control (forced transfer)")
+    assert f"{ZONE}-control is the master-of-record for {ZONE}" in harness.operator.read(page)
+    harness.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")
+    harness.waits_for(page, f"{TOP}-control is the master-of-record for {ZONE}")
+    harness.operator.do("force-transfer", domain=ZONE, to=f"{ZONE}-control")
+    harness.waits_for(page, f"{ZONE}-control (forced transfer)")

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from tests.process.console.consoles import showing
-from tests.process.console.stage import CRANE, HARBOUR, HARBOUR_ADMIN, REGION, RELAY, TOP, Stage
-from tests.process.console.windows import opened
+from tests.process.console.consoles import run_console
+from tests.process.console.stage import CRANE, HARBOUR, HARBOUR_ADMIN, REGION, RELAY, TOP, SampleFederation
+from tests.process.console.windows import open_console_page
 from tools.lab.browser import PHONE
 from tools.lab.waiting import DEADLINE_S, wait_until
 
@@ -20,12 +20,14 @@ MAX_KEYS = 100
 
 
 @pytest.fixture
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         yield page
 
 
-def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(stage: Stage, browser: Browser) -> None:
+def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
+    stage: SampleFederation, browser: Browser
+) -> None:
     with browser.new_context(viewport={"width": 1440, "height": 900}, java_script_enabled=False) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
@@ -42,8 +44,10 @@ def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(s
 
 
 @pytest.mark.parametrize("has_htmx", [True, False])
-def test_graph_keeps_selection_focus_and_scroll_position(stage: Stage, browser: Browser, has_htmx: bool) -> None:
-    with opened(browser, stage.console()) as page:
+def test_graph_keeps_selection_focus_and_scroll_position(
+    stage: SampleFederation, browser: Browser, has_htmx: bool
+) -> None:
+    with open_console_page(browser, stage.console()) as page:
         if not has_htmx:
             page.route("**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript"))
         relay = page.locator("#canvas").get_by_role("link", name=RELAY)
@@ -65,12 +69,12 @@ def test_graph_keeps_selection_focus_and_scroll_position(stage: Stage, browser: 
         expect(relay).to_have_count(0)
 
 
-def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, stage: Stage) -> None:
+def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, stage: SampleFederation) -> None:
     def acknowledged() -> str:
         return str(stage.run("get attention --state acknowledged", HARBOUR))
 
     reason = "somebody is on the way"
-    with opened(browser, stage.console(HARBOUR_ADMIN), scripts=False) as page:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN), scripts=False) as page:
         page.keyboard.press("Tab")
         expect(page.get_by_text("Skip to content")).to_be_focused()
         for name, text in (("Attention", ""), ("Acknowledge", ""), ("reason", reason)):
@@ -94,8 +98,8 @@ def _reach(page: Page, name: str) -> None:
     raise AssertionError(f"the keyboard does not reach {name!r}")
 
 
-def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console(), scripts=False) as page:
+def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console(), scripts=False) as page:
         page.get_by_label("Selected domain").select_option(REGION)
         page.get_by_role("button", name="Go", exact=True).click()
         page.wait_for_url(f"/domains/{REGION}")
@@ -104,14 +108,14 @@ def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: Stag
         expect(page.get_by_label("Breadcrumb").get_by_role("link")).to_have_text([TOP, REGION, HARBOUR])
 
 
-def test_page_updates_automatically(page: Page, stage: Stage) -> None:
+def test_page_updates_automatically(page: Page, stage: SampleFederation) -> None:
     page.goto(f"/nodes/{CRANE}")
     stage.run(f"label node {CRANE} paint=orange", HARBOUR)
     expect(page.get_by_text("orange").first).to_be_visible()
     stage.run(f"label node {CRANE} paint-", HARBOUR)
 
 
-def test_page_updates_in_a_build_without_htmx(page: Page, stage: Stage) -> None:
+def test_page_updates_in_a_build_without_htmx(page: Page, stage: SampleFederation) -> None:
     page.route("**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript"))
     page.goto(f"/nodes/{CRANE}")
     assert page.evaluate("window.htmx") is None
@@ -120,17 +124,17 @@ def test_page_updates_in_a_build_without_htmx(page: Page, stage: Stage) -> None:
     stage.run(f"label node {CRANE} paint-", HARBOUR)
 
 
-def test_page_is_marked_stale_when_the_console_stops(browser: Browser, stage: Stage) -> None:
+def test_page_is_marked_stale_when_the_console_stops(browser: Browser, stage: SampleFederation) -> None:
     with browser.new_context() as context:
         page = context.new_page()
-        with showing(stage.ctl()) as address:
+        with run_console(stage.ctl()) as address:
             page.goto(address)
             note = page.get_by_text("Lost connection to the console server")
             expect(note).to_be_hidden()
         expect(note).to_be_visible()
 
 
-def test_eight_windows_load_and_stay_up_to_date(stage: Stage, browser: Browser) -> None:
+def test_eight_windows_load_and_stay_up_to_date(stage: SampleFederation, browser: Browser) -> None:
     with browser.new_context(viewport=PHONE) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         for _ in range(8):

@@ -15,7 +15,14 @@ import httpx
 import pytest
 
 from souverix.v1 import domain_pb2
-from tests.process.console.consoles import console_of, fields_in, http_client, showing, text_of, wait_for_update
+from tests.process.console.consoles import (
+    form_fields,
+    http_client,
+    open_user_console,
+    run_console,
+    visible_text,
+    wait_for_update,
+)
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -27,7 +34,7 @@ ROLLOUT_PAGE = f"/domains/{TOP}/rollouts/gateway"
 
 
 @dataclass
-class Running:
+class ConsoleHarness:
     federation: LocalFederation
     ctl: Ctl
     #: The address with the key.
@@ -46,7 +53,7 @@ class Running:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleHarness]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     with LocalFederation(tmp_path_factory.mktemp("federation"), plans) as federation:
         federation.start_all()
@@ -55,17 +62,17 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
             ctl("create", "node", node)
         ctl("create", "policy", f"{TOP}/base", "--version", "app=2.0")
         ctl("create", "policy", ROLLOUT, "--config", "app:port=1", "--wave", "50%")
-        with showing(ctl) as address:
-            yield Running(federation, ctl, address)
+        with run_console(ctl) as address:
+            yield ConsoleHarness(federation, ctl, address)
 
 
-def test_access_requires_the_console_key(running: Running) -> None:
-    host = running.address.partition("?")[0]
+def test_access_requires_the_console_key(harness: ConsoleHarness) -> None:
+    host = harness.address.partition("?")[0]
     get = partial(httpx.get, timeout=DEADLINE_S)
     assert get(host).status_code == 403
     assert get(f"{host}live").status_code == 403
     assert get(host, headers={"Host": "example.org"}).status_code == 400
-    opened = get(running.address)
+    opened = get(harness.address)
     assert opened.headers["location"] == "/"
     assert "HttpOnly" in opened.headers["set-cookie"]
     assert "SameSite=strict" in opened.headers["set-cookie"]
@@ -93,16 +100,16 @@ def test_access_requires_the_console_key(running: Running) -> None:
         ("/find?q=1", "n1"),
     ],
 )
-def test_every_page_renders_without_javascript(running: Running, page: str, expected: str) -> None:
-    with running.browser() as browser:
+def test_every_page_renders_without_javascript(harness: ConsoleHarness, page: str, expected: str) -> None:
+    with harness.browser() as browser:
         shown = browser.get(page)
     assert shown.status_code == 200
     assert expected in re.sub(r"<[^>]+>", "", shown.text)
     assert "unsafe" not in shown.headers["content-security-policy"]
 
 
-def test_totals_link_to_the_counted_nodes(running: Running) -> None:
-    with running.browser() as browser:
+def test_totals_link_to_the_counted_nodes(harness: ConsoleHarness) -> None:
+    with harness.browser() as browser:
         page = browser.get(f"/domains/{TOP}/nodes?by=id&filter=id+!=+n2")
         assert "cannot group by" in page.text
         page = browser.get(f"/domains/{TOP}/nodes?by=component_type&filter=id+!=+n2")
@@ -112,14 +119,14 @@ def test_totals_link_to_the_counted_nodes(running: Running) -> None:
     assert "1 node in" in re.sub(r"<[^>]+>", "", counted.text)
 
 
-def test_links_in_a_historical_view_preserve_its_timestamp(running: Running) -> None:
-    running.ctl("create", "node", "gone")
+def test_links_in_a_historical_view_preserve_its_timestamp(harness: ConsoleHarness) -> None:
+    harness.ctl("create", "node", "gone")
     at = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
     wait_until(lambda: datetime.now(UTC) > at, "the next second, since pages show whole ones")
     then = f"{at:%Y-%m-%dT%H:%M:%S}"
-    running.ctl("delete", "node", "gone")
+    harness.ctl("delete", "node", "gone")
     shown: dict[str, str] = {}
-    with running.browser() as browser:
+    with harness.browser() as browser:
         links = {"/": f"/?at={then}"}
         while left := links.keys() - shown.keys():
             path = left.pop()
@@ -138,16 +145,16 @@ def test_links_in_a_historical_view_preserve_its_timestamp(running: Running) -> 
         assert browser.get("/nodes/gone").status_code == 404
 
 
-def test_historical_view_indicates_unavailable_data(running: Running) -> None:
-    with running.browser() as browser:
+def test_historical_view_indicates_unavailable_data(harness: ConsoleHarness) -> None:
+    with harness.browser() as browser:
         page = browser.get(f"/domains/{TOP}/attention?at=2001-01-01T00:00")
     assert page.status_code == 404
     assert "event log starts after the requested time" in page.text
     assert f'<a class="now" href="/domains/{TOP}/attention">Back to live view</a>' in page.text
 
 
-def test_invalid_url_shows_an_explanation(running: Running) -> None:
-    with running.browser() as browser:
+def test_invalid_url_shows_an_explanation(harness: ConsoleHarness) -> None:
+    with harness.browser() as browser:
         assert browser.get("/nodes/nobody").status_code == 404
         assert browser.get("/nodes/n1?at=yesterday").status_code == 400
         assert browser.get("/nodes/n1?at=2100-01-01T00:00").status_code == 400
@@ -156,34 +163,34 @@ def test_invalid_url_shows_an_explanation(running: Running) -> None:
         wait_for_update(browser, "/nodes/n1?at=yesterday", "Invalid isoformat")
 
 
-def test_an_open_page_shows_a_change(running: Running) -> None:
-    with running.browser() as browser:
+def test_an_open_page_shows_a_change(harness: ConsoleHarness) -> None:
+    with harness.browser() as browser:
         assert "2.7" not in wait_for_update(browser, "/nodes/n1", "Desired and actual")
-        running.ctl("set", "desired-state", "n1", "--version", "app=2.7")
+        harness.ctl("set", "desired-state", "n1", "--version", "app=2.7")
         wait_for_update(browser, "/nodes/n1", "2.7")
 
 
-def test_action_runs_only_after_confirmation(running: Running) -> None:
-    wait_until(lambda: running.state() == "RUNNING", "the rollout")
+def test_action_runs_only_after_confirmation(harness: ConsoleHarness) -> None:
+    wait_until(lambda: harness.state() == "RUNNING", "the rollout")
     form = {"name": f"domains/{TOP}/policies/gateway", "back": ROLLOUT_PAGE}
-    with running.browser() as browser:
+    with harness.browser() as browser:
         asked = browser.get("/do/pause-rollout", params=form)
         assert "Stops starting new node updates" in asked.text
-        form = fields_in(asked)
+        form = form_fields(asked)
         browser.post("/do/pause-rollout", data={**form, "token": "wrong"})
-        assert running.state() == "RUNNING"
+        assert harness.state() == "RUNNING"
         done = browser.post("/do/pause-rollout", data=form)
         assert done.url.path == ROLLOUT_PAGE
         assert 'role="status"' in done.text
         assert 'role="status"' not in browser.get(ROLLOUT_PAGE).text
-    wait_until(partial(_is_paused, running), "the pause")
+    wait_until(partial(_is_paused, harness), "the pause")
     refused = {**form, "name": "domains/nowhere/policies/gateway"}
-    with running.browser() as browser:
+    with harness.browser() as browser:
         assert "Cannot perform this action" in browser.get("/do/pause-rollout", params=refused).text
 
 
-def _is_paused(running: Running) -> bool:
-    return running.state() == "PAUSED"
+def _is_paused(harness: ConsoleHarness) -> bool:
+    return harness.state() == "PAUSED"
 
 
 def test_page_reports_an_unreachable_controller_and_shows_last_known_data(tmp_path: Path) -> None:
@@ -191,21 +198,21 @@ def test_page_reports_an_unreachable_controller_and_shows_last_known_data(tmp_pa
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
         ctl = Ctl.at(federation, TOP, SOUVERIX_RETRY_FOR="1s")
-        with showing(ctl) as address:
-            opened = Running(federation, ctl, address).browser()
+        with run_console(ctl) as address:
+            opened = ConsoleHarness(federation, ctl, address).browser()
             with opened as browser:
                 wait_for_update(browser, "/", "Get started")
                 federation.processes[f"{TOP}/r1"].stop()
                 assert "Get started" in wait_for_update(browser, "/", "controller is unavailable")
 
 
-def test_large_heat_map_is_paginated_and_complete(running: Running) -> None:
-    with running.federation.client(TOP) as client:
+def test_large_heat_map_is_paginated_and_complete(harness: ConsoleHarness) -> None:
+    with harness.federation.client(TOP) as client:
         for parent, names in ((TOP, ["hub"]), ("hub", [f"spoke-{n}" for n in range(12)])):
             for name in names:
                 client.call(domain_pb2.CreateDomainRequest(domain_id=name, spec={"parent": parent}))
-    with running.browser() as browser:
-        assert "Domains 1 to 10 of 14" in text_of(browser.get("/"))
+    with harness.browser() as browser:
+        assert "Domains 1 to 10 of 14" in visible_text(browser.get("/"))
         assert browser.get("/?export=page").text.count("spoke-") == 12
         page = browser.get("/?below=directly").text
     heat_map = page.partition('<section class="heat-map">')[2].partition("</section>")[0]
@@ -224,15 +231,15 @@ def test_large_heat_map_is_paginated_and_complete(running: Running) -> None:
         ),
     ],
 )
-def test_form_explains_common_mistakes_inline(running: Running, form: str, reason: str) -> None:
-    with running.browser() as browser:
-        assert reason in text_of(browser.get(f"/do/{form}"))
+def test_form_explains_common_mistakes_inline(harness: ConsoleHarness, form: str, reason: str) -> None:
+    with harness.browser() as browser:
+        assert reason in visible_text(browser.get(f"/do/{form}"))
 
 
 def test_a_plaintext_controller_explains_why_it_cannot_add_a_node(tmp_path: Path) -> None:
     plans = [DomainPlan(TOP, log="sqlite")]
     with LocalFederation(tmp_path, plans, setup=Setup.PLAINTEXT) as federation:
         federation.start_all()
-        with console_of(Ctl.at(federation, TOP)) as person:
+        with open_user_console(Ctl.at(federation, TOP)) as person:
             shown = person.ask("add-node", domain=TOP)
     assert f"The controller for domain {TOP} has no CA" in shown

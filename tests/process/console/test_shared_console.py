@@ -16,7 +16,7 @@ from playwright.sync_api import Browser
 from souverix.client.pin_files import PinFile
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
-from tests.process.console.consoles import fields_in, http_client, wait_for_update
+from tests.process.console.consoles import form_fields, http_client, wait_for_update
 from tests.process.ctl import Ctl
 from tests.process.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.support.processes.starter import accepts_connections
@@ -33,7 +33,7 @@ PAUSE = "/do/pause-rollout"
 
 
 @dataclass
-class Shared:
+class SharedConsole:
     """A running console and its provider."""
 
     url: str
@@ -70,7 +70,7 @@ def form_token(page: httpx.Response) -> str:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
+def shared_console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedConsole]:
     directory = tmp_path_factory.mktemp("federation")
     user_address, port = f"127.0.0.1:{free_port(taken=())}", free_port(taken=())
     url = f"https://127.0.0.1:{port}"
@@ -112,11 +112,11 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         command = [sys.executable, "-m", "souverix.console.main", "run", "--config", str(settings)]
         program = federation.start_program("console", command)
         wait_until(lambda: accepts_connections(port), "the console")
-        yield Shared(url, roots, provider, ctl, program.log_path, directory / "state")
+        yield SharedConsole(url, roots, provider, ctl, program.log_path, directory / "state")
 
 
-def test_sign_in_redirects_to_the_original_page(shared: Shared) -> None:
-    with shared.browser() as browser:
+def test_sign_in_redirects_to_the_original_page(shared_console: SharedConsole) -> None:
+    with shared_console.browser() as browser:
         refused = browser.get("/nodes/n1?at=")
         assert refused.status_code == 403
         assert "n1" not in re.sub(r"<[^>]+>", "", refused.text)
@@ -124,19 +124,19 @@ def test_sign_in_redirects_to_the_original_page(shared: Shared) -> None:
         assert link is not None
         begun = browser.get(link[1], follow_redirects=False)
         page = browser.get(f"{begun.headers['location']}&user=alice")
-        assert page.url == f"{shared.url}/nodes/n1?at="
+        assert page.url == f"{shared_console.url}/nodes/n1?at="
         assert "Desired and actual" in page.text
         assert "Sign out alice" in page.text
 
 
-def test_ca_pins_are_saved_in_the_state_directory(shared: Shared) -> None:
-    with shared.browser("alice") as browser:
+def test_ca_pins_are_saved_in_the_state_directory(shared_console: SharedConsole) -> None:
+    with shared_console.browser("alice") as browser:
         assert browser.get("/nodes/n1").status_code == 200
-    assert (TOP,) in PinFile(shared.state_dir / "roots.pins.json", None).read().domains
+    assert (TOP,) in PinFile(shared_console.state_dir / "roots.pins.json", None).read().domains
 
 
-def test_session_cookie_is_protected(shared: Shared) -> None:
-    with shared.browser() as browser:
+def test_session_cookie_is_protected(shared_console: SharedConsole) -> None:
+    with shared_console.browser() as browser:
         answer = browser.get(provider_page(browser, "alice"), follow_redirects=False)
         back = answer.headers["location"]
         cookies = browser.get(back, follow_redirects=False).headers.get_list("set-cookie")
@@ -145,11 +145,11 @@ def test_session_cookie_is_protected(shared: Shared) -> None:
             assert attribute in session
         assert ".eyJ" not in "".join(cookies), "tokens stay in the console"
         assert browser.get(back).status_code == 403, "the answer of the provider is used once"
-    assert ".eyJ" not in shared.log.read_text()
+    assert ".eyJ" not in shared_console.log.read_text()
 
 
-def test_callback_for_another_browser_is_rejected(shared: Shared) -> None:
-    with shared.browser() as mine, shared.browser() as other:
+def test_callback_for_another_browser_is_rejected(shared_console: SharedConsole) -> None:
+    with shared_console.browser() as mine, shared_console.browser() as other:
         answer = mine.get(provider_page(mine, "mallory"), follow_redirects=False)
         for _ in range(2):
             refused = other.get(answer.headers["location"])
@@ -158,20 +158,24 @@ def test_callback_for_another_browser_is_rejected(shared: Shared) -> None:
         assert other.get("/").status_code == 403
 
 
-def test_token_from_another_sign_in_is_rejected(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared.provider, "nonce", "another")
-    with shared.browser() as browser:
+def test_token_from_another_sign_in_is_rejected(shared_console: SharedConsole, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_console.provider, "nonce", "another")
+    with shared_console.browser() as browser:
         assert "nonce does not match this sign-in" in sign_in(browser, "alice").text
         assert browser.get("/").status_code == 403
 
 
-def test_provider_rejection_is_shown_to_the_user(shared: Shared) -> None:
-    with shared.browser() as browser:
+def test_provider_rejection_is_shown_to_the_user(shared_console: SharedConsole) -> None:
+    with shared_console.browser() as browser:
         assert "provider rejected the request: access_denied" in sign_in(browser, "nobody").text
 
 
-def test_each_users_own_roles_are_enforced(shared: Shared) -> None:
-    with shared.browser("alice") as alice, shared.browser("bob") as bob, shared.browser("mallory") as mallory:
+def test_each_users_own_roles_are_enforced(shared_console: SharedConsole) -> None:
+    with (
+        shared_console.browser("alice") as alice,
+        shared_console.browser("bob") as bob,
+        shared_console.browser("mallory") as mallory,
+    ):
         # In this order, and at the same address: nobody gets a page that was made for somebody else.
         for browser, status in ((alice, 200), (mallory, 403), (bob, 200), (mallory, 403)):
             page = browser.get("/nodes/n1")
@@ -182,15 +186,15 @@ def test_each_users_own_roles_are_enforced(shared: Shared) -> None:
         assert "Cannot perform this action" not in alice.get(PAUSE, params=ROLLOUT).text
 
 
-def test_cross_site_form_submission_has_no_effect(shared: Shared) -> None:
+def test_cross_site_form_submission_has_no_effect(shared_console: SharedConsole) -> None:
     def written() -> list[str]:
         """What the audit log says that alice has changed."""
-        entries = shared.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
+        entries = shared_console.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
         records = (entry["record"] for entry in entries)
         return [each["action"] for each in records if each["principal"] == "oidc:alice@corp"]
 
-    with shared.browser("alice") as alice, shared.browser("bob") as bob:
-        form = fields_in(alice.get(PAUSE, params=ROLLOUT))
+    with shared_console.browser("alice") as alice, shared_console.browser("bob") as bob:
+        form = form_fields(alice.get(PAUSE, params=ROLLOUT))
         for wrong in ("", form_token(bob.get("/"))):
             asked = alice.post(PAUSE, data={**form, "token": wrong})
             assert "Stops starting new node updates" in asked.text
@@ -201,15 +205,15 @@ def test_cross_site_form_submission_has_no_effect(shared: Shared) -> None:
         assert written() == ["souverix.v1.RolloutService/ControlRollout"]
 
 
-def test_form_size_is_limited(shared: Shared) -> None:
-    with shared.browser("mallory") as browser:
+def test_form_size_is_limited(shared_console: SharedConsole) -> None:
+    with shared_console.browser("mallory") as browser:
         for form in ({"reason": "x" * 300_000}, {str(number): "" for number in range(70)}):
             assert browser.post(PAUSE, data=form).status_code == 400
             assert browser.post("/sign-out", data=form).status_code == 400
 
 
-def test_signing_out_ends_this_session_only(shared: Shared) -> None:
-    with shared.browser("alice") as here, shared.browser("alice") as there:
+def test_signing_out_ends_this_session_only(shared_console: SharedConsole) -> None:
+    with shared_console.browser("alice") as here, shared_console.browser("alice") as there:
         left = there.post("/sign-out", data={"token": form_token(there.get("/"))})
         assert left.status_code == 403
         assert there.get("/").status_code == 403
@@ -220,19 +224,19 @@ def test_signing_out_ends_this_session_only(shared: Shared) -> None:
 
 
 def test_a_session_lasts_as_long_as_the_provider_renews_its_token(
-    shared: Shared, monkeypatch: pytest.MonkeyPatch
+    shared_console: SharedConsole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared.provider, "life_s", 5)
-    monkeypatch.setattr(shared.provider, "not_renewed", ["bob"])
-    with shared.browser("alice") as alice, shared.browser("bob") as bob:
+    monkeypatch.setattr(shared_console.provider, "life_s", 5)
+    monkeypatch.setattr(shared_console.provider, "not_renewed", ["bob"])
+    with shared_console.browser("alice") as alice, shared_console.browser("bob") as bob:
         wait_until(lambda: bob.get("/").status_code == 403, "the end of the session")
         assert "Sign in" in bob.get("/nodes/n1").text
         assert alice.get("/").status_code == 200
 
 
-def test_certificate_users_sign_in_through_the_cli(shared: Shared) -> None:
-    printed = shared.ctl("auth", "login", shared.url).out.strip()
-    with shared.browser() as browser, shared.browser() as other:
+def test_certificate_users_sign_in_through_the_cli(shared_console: SharedConsole) -> None:
+    printed = shared_console.ctl("auth", "login", shared_console.url).out.strip()
+    with shared_console.browser() as browser, shared_console.browser() as other:
         assert "signed in as <strong>operator</strong>" in browser.get(printed).text
         assert other.post("/enter").status_code == 403, "as if another site had sent a form"
         assert "Sign out operator" in browser.post("/enter").text
@@ -240,29 +244,31 @@ def test_certificate_users_sign_in_through_the_cli(shared: Shared) -> None:
         assert "was already used" in other.get(printed).text
 
 
-def test_sign_in_fails_if_the_controller_rejects_the_token(shared: Shared) -> None:
-    with shared.browser() as browser:
+def test_sign_in_fails_if_the_controller_rejects_the_token(shared_console: SharedConsole) -> None:
+    with shared_console.browser() as browser:
         for headers in ({}, {"Authorization": "Bearer a.b.c"}):
             refused = browser.post("/hand-over", headers=headers)
             assert refused.status_code == 403
 
 
-def test_browser_signs_in_and_sign_out_applies_to_every_open_page(shared: Shared, browser: Browser) -> None:
+def test_browser_signs_in_and_sign_out_applies_to_every_open_page(
+    shared_console: SharedConsole, browser: Browser
+) -> None:
     with browser.new_context(ignore_https_errors=True) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
-        page.goto(f"{shared.url}/nodes/n1")
+        page.goto(f"{shared_console.url}/nodes/n1")
         page.get_by_role("link", name="Sign in").click()
         page.locator("[name=user]").fill("alice")
         page.get_by_role("button").click()
-        page.wait_for_url(f"{shared.url}/nodes/n1")
+        page.wait_for_url(f"{shared_console.url}/nodes/n1")
         # Its first update comes after the session has ended.
         late = context.new_page()
         late.route("**/live*", lambda route: route.abort())
         with late.expect_request("**/live*"):
-            late.goto(f"{shared.url}/nodes/n1")
+            late.goto(f"{shared_console.url}/nodes/n1")
         second = context.new_page()
-        second.goto(shared.url)
+        second.goto(shared_console.url)
         second.get_by_role("button", name="Sign out alice").click()
         second.get_by_role("heading", name="Sign in").wait_for()
         page.get_by_role("heading", name="Sign in").wait_for()

@@ -21,7 +21,7 @@ BARRIERS = """async () => {
 
 
 @contextmanager
-def opened(
+def open_console_page(
     browser: Browser, address: str, *, scripts: bool = True, serve: Callable[[Route], None] | None = None
 ) -> Iterator[Page]:
     """A page that has opened the console. What the browser complains about, and requests to others, fail the test.

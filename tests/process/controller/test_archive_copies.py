@@ -15,8 +15,8 @@ from obstore.store import from_url
 from controller.config.history import HistorySection
 from controller.scheduling.steady_clock import wall_clock_ms
 from tests.support.processes.starter import free_port
-from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept
-from tests.unit.controller.replica.compacting import Compacting, leader, small_segments
+from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive
+from tests.unit.controller.replica.compacting import CompactingReplica, leader, small_segments
 from tools.lab.waiting import DEADLINE_S
 
 __all__ = ["few_at_once", "leader", "small_segments"]
@@ -53,12 +53,12 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.mark.parametrize("kind", ["directory", "s3"])
 async def test_complete_segments_are_copied_before_anything_is_removed(
-    leader: Compacting, kind: str, tmp_path: Path, request: pytest.FixtureRequest
+    leader: CompactingReplica, kind: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    before = await archived(leader, 150)
+    before = await fill_archive(leader, 150)
     place = str(tmp_path / "copies") if kind == "directory" else request.getfixturevalue("s3")
     files = {path.name: path.read_bytes() for path in leader.log.directory.path.iterdir()}
-    retained = kept(leader, HistorySection(copies=place))
+    retained = archive_pruner(leader, HistorySection(copies=place))
     await retained.copy_all()
     assert await retained.prune_next(wall_clock_ms() + 31 * DAY_MS)
     await retained.copy_all()

@@ -14,7 +14,7 @@ from souverix.v1 import audit_pb2, stream_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 PREFIX = "/audit"
 
@@ -25,7 +25,7 @@ async def test_modified_byte_in_etcd_is_detected(
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
     access = EtcdAccess(endpoints=[etcd.endpoint])
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root(lambda: EtcdLog(access, PREFIX))
         record = audit_pb2.AuditRecord(principal="user:alice", message="nothing to see here")
         for _ in range(6):

@@ -16,7 +16,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, payload_pb2
 from tests.support.builders.tar_releases import release
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, serve_sibling_domains
 
 
 class Top:
@@ -57,7 +57,7 @@ def _node_of(domain: str) -> Caller:
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Top]:
-    async with neighbours(tmp_path) as place:
+    async with serve_sibling_domains(tmp_path) as place:
         yield Top(place)
 
 

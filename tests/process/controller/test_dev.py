@@ -63,7 +63,7 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
 
 
 @pytest.fixture
-def starting(start_process: ProcessStarter, tmp_path: Path) -> Dev:
+def starting_dev(start_process: ProcessStarter, tmp_path: Path) -> Dev:
     dev = Dev(start_process, tmp_path)
     dev.process.wait_until(lambda: bool(dev.children()), "the controller's process")
     return dev
@@ -112,13 +112,13 @@ def test_the_node_offers_only_its_own_log(dev: Dev, arguments: str, expected: st
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_during_startup_cleans_up(starting: Dev, number: signal.Signals) -> None:
-    starting.assert_cleans_up(starting.process.pid, number, exit_code=0)
+def test_a_signal_during_startup_cleans_up(starting_dev: Dev, number: signal.Signals) -> None:
+    starting_dev.assert_cleans_up(starting_dev.process.pid, number, exit_code=0)
 
 
-def test_a_crashed_controller_is_reported(starting: Dev) -> None:
-    starting.assert_cleans_up(starting.children()[0], signal.SIGKILL, exit_code=1)
-    assert "the controller exited with status -9" in starting.process.log()
+def test_a_crashed_controller_is_reported(starting_dev: Dev) -> None:
+    starting_dev.assert_cleans_up(starting_dev.children()[0], signal.SIGKILL, exit_code=1)
+    assert "the controller exited with status -9" in starting_dev.process.log()
 
 
 def test_a_busy_port_is_reported() -> None:

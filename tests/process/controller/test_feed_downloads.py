@@ -13,10 +13,10 @@ from controller.scheduling.steady_clock import utc_now
 from controller.telemetry.catalogue import FEED_AGE
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2
-from tests.support.builders.advisories import affected, record
-from tests.unit.controller.features.advisories.feeds.feed_items import items_say
-from tests.unit.controller.features.advisories.feeds.invented import archive
-from tests.unit.controller.linked_federation import tree_in
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.unit.controller.features.advisories.feeds.feed_items import wait_for_feed_items
+from tests.unit.controller.features.advisories.feeds.invented import pypi_archive
+from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.waiting import until
 
 
@@ -39,31 +39,31 @@ class Mirror:
 
 async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(tmp_path: Path) -> None:
     mirror = Mirror()
-    async with await asyncio.start_server(mirror.answer, "127.0.0.1") as server, tree_in(tmp_path) as tree:
+    async with await asyncio.start_server(mirror.answer, "127.0.0.1") as server, run_controller_tree(tmp_path) as tree:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/all.zip?token=secret"
         source = AdvisorySourceSection("pypi", url, interval_hours=0.1 / 3600)
         top = tree.add("global")
         top.config = replace(top.config, advisories=AdvisoriesSection(sources=(source,)))
         await tree.start()
         feeds = top.host.get(LiveFeeds)
-        await items_say(top, "source pypi: the server returned HTTP 404")
+        await wait_for_feed_items(top, "source pypi: the server returned HTTP 404")
         mirror.status, mirror.header = 302, "Location: http://mirror.invalid/all.zip"
         await until(lambda: "non-TLS URL" in str(feeds.problems), "the refusal")
         mirror.header = "Location: /again"
         await until(lambda: "too many redirects" in str(feeds.problems), "the end of a loop")
-        mirror.status, mirror.body = 200, archive(1, 1)[:-9]
+        mirror.status, mirror.body = 200, pypi_archive(1, 1)[:-9]
         await until(lambda: "corrupt" in str(feeds.problems), "the damage")
         assert not feeds.current
 
-        mirror.body = archive(1, 1)
+        mirror.body = pypi_archive(1, 1)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
-        await items_say(top, "PyPI has no data after 2024-01-01")
+        await wait_for_feed_items(top, "PyPI has no data after 2024-01-01")
         request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
         (entry,) = (await top.stub.ListAuditEntries(request)).entries
         assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
         assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
         gauges = [each for read in top.host.gauge_readers for each in read() if each[0] is FEED_AGE]
         assert [(each[1] > 365 * 86_400, each[2:]) for each in gauges] == [(True, ("PyPI",))]
-        new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
-        mirror.body = archive(1, 1, new)
-        await items_say(top)
+        new = osv_record("NEW", osv_affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
+        mirror.body = pypi_archive(1, 1, new)
+        await wait_for_feed_items(top)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from souverix.internal.v1 import facts_pb2
+from tests.unit.controller.genesis_files import genesis_dir as genesis_dir
 from tests.unit.controller.genesis_files import invoke
-from tests.unit.controller.genesis_files import made as made
 
 
-def test_steps_in_the_help_text_create_a_federation(made: Path) -> None:
-    checked = invoke("check", "--config", made / "global.toml")
+def test_steps_in_the_help_text_create_a_federation(genesis_dir: Path) -> None:
+    checked = invoke("check", "--config", genesis_dir / "global.toml")
     assert checked.exit_code == 0
     assert "controller global-control of domain global" in checked.output
-    genesis = facts_pb2.Genesis.FromString((made / "genesis.bin").read_bytes())
+    genesis = facts_pb2.Genesis.FromString((genesis_dir / "genesis.bin").read_bytes())
     assert genesis.domain == "global"

@@ -18,7 +18,7 @@ from tests.support.builders.components import APP, app, running_app
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 PREFIXES = {"lyon": "0472", "oslo": "21"}
 PER_SITE = "{{ values[labels.site] }}"
@@ -27,7 +27,7 @@ PER_SITE = "{{ values[labels.site] }}"
 @pytest.fixture
 async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Controller]:
     monkeypatch.setattr(restarts, "MAX_COMPARING_S", 60)
-    async with root_served(tmp_path) as controller:
+    async with serve_root(tmp_path) as controller:
         for site in PREFIXES:
             await add_node(controller, site)
         yield controller

@@ -27,7 +27,7 @@ from tests.support.fakes.tokens import AUDIENCE, PROVIDER
 from tools.lab.waiting import until
 
 
-class Site:
+class OidcHarness:
     """A controller's authentication by the tokens of a provider."""
 
     def __init__(self, provider: OidcProvider, keys: FetchedKeys | ReloadedTokenKeys) -> None:
@@ -52,8 +52,8 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def running(provider: OidcProvider, data_dir: Path, ca: str = "") -> AsyncIterator[Site]:
-    site = Site(provider, FetchedKeys(provider.issuer, ca, data_dir))
+async def run_oidc_harness(provider: OidcProvider, data_dir: Path, ca: str = "") -> AsyncIterator[OidcHarness]:
+    site = OidcHarness(provider, FetchedKeys(provider.issuer, ca, data_dir))
     task = asyncio.create_task(site.people.run())
     try:
         yield site
@@ -74,7 +74,7 @@ def add_key(provider: OidcProvider, key_id: str) -> None:
 async def test_unknown_key_triggers_a_fetch_and_a_retryable_error(
     provider: OidcProvider, tmp_path: Path, clock: Clock
 ) -> None:
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         await until(lambda: site.accepts() and list(tmp_path.glob("oidc-*")), "the first keys")
         await clock.advance(seconds=MIN_PAUSE_S + 1)
         add_key(provider, "k2")
@@ -84,7 +84,7 @@ async def test_unknown_key_triggers_a_fetch_and_a_retryable_error(
 
 
 async def test_fetches_for_unknown_keys_are_rate_limited(provider: OidcProvider, tmp_path: Path) -> None:
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         await until(site.accepts, "the first keys")
         add_key(provider, "k2")
         await until(lambda: site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED, "the refusal")
@@ -96,7 +96,7 @@ async def test_fetches_for_unknown_keys_are_rate_limited(provider: OidcProvider,
 
 async def test_withdrawn_key_is_dropped_automatically(provider: OidcProvider, tmp_path: Path, clock: Clock) -> None:
     add_key(provider, "k2")
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         await until(lambda: list(tmp_path.glob("oidc-*")), "the first keys")
         token = provider.keys.token("alice", iss=provider.issuer, lifetime=timedelta(hours=1))
         assert site.people.authenticate_token(token)
@@ -114,10 +114,10 @@ async def test_withdrawn_key_is_dropped_automatically(provider: OidcProvider, tm
 
 async def test_site_that_starts_offline_uses_cached_keys_and_reports_it(tmp_path: Path) -> None:
     with OidcProvider("", {}) as provider:
-        async with running(provider, tmp_path):
+        async with run_oidc_harness(provider, tmp_path):
             await until(lambda: list(tmp_path.glob("oidc-*")), "the copy")
 
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         assert site.accepts()
         [(severity, message)] = await until(site.items, "the item")
         assert severity is Severity.LOW
@@ -142,7 +142,7 @@ async def test_keys_from_an_untrusted_response_are_ignored(
 ) -> None:
     description = provider.description() | changes
     monkeypatch.setattr(provider, "description", lambda: description)
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         [(severity, message)] = await until(site.items, "the item")
         assert severity is Severity.HIGH
         assert says in message
@@ -154,7 +154,7 @@ async def test_unusable_proxy_only_raises_an_attention_item(
 ) -> None:
     monkeypatch.setenv("http_proxy", "ftp://gate.invalid")
     monkeypatch.setenv("no_proxy", "")
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         [(_, message)] = await until(site.items, "the item")
         assert "cannot be fetched" in message
 
@@ -165,7 +165,7 @@ async def test_a_socks_proxy_is_ignored(
 ) -> None:
     monkeypatch.setenv(variable, "socks5://gate.invalid")
     monkeypatch.setenv("no_proxy", "")
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         await until(site.accepts, "the keys")
 
 
@@ -174,9 +174,9 @@ async def test_private_ca_is_trusted_only_if_configured(tmp_path: Path, certific
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.certificate)
     with OidcProvider("", {}, tls=tls) as provider:
-        async with running(provider, tmp_path) as site:
+        async with run_oidc_harness(provider, tmp_path) as site:
             assert "CERTIFICATE_VERIFY_FAILED" in (await until(site.items, "the item"))[0][1]
-        async with running(provider, tmp_path, str(files.roots)) as site:
+        async with run_oidc_harness(provider, tmp_path, str(files.roots)) as site:
             await until(site.accepts, "the keys")
 
 
@@ -187,12 +187,12 @@ async def test_host_proxy_settings_are_used(
     monkeypatch.setenv("http_proxy", provider.issuer)
     monkeypatch.setenv("no_proxy", "none.example")
     provider.issuer = "http://127.0.0.2:9"
-    async with running(provider, tmp_path) as site:
+    async with run_oidc_harness(provider, tmp_path) as site:
         await until(site.accepts, "the keys")
 
 
 def test_key_file_is_reported_when_tokens_use_an_unknown_key(provider: OidcProvider, tmp_path: Path) -> None:
-    site = Site(provider, ReloadedTokenKeys(provider.keys.write(tmp_path / "jwks.json")))
+    site = OidcHarness(provider, ReloadedTokenKeys(provider.keys.write(tmp_path / "jwks.json")))
     assert site.accepts()
     assert not site.items()
     add_key(provider, "k2")

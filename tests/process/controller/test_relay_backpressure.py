@@ -13,12 +13,12 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import relay_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
+from tests.unit.controller.nodelink.conftest import controller as controller
 from tests.unit.controller.nodelink.conftest import directory as directory
 from tests.unit.controller.nodelink.conftest import relay as relay
-from tests.unit.controller.nodelink.conftest import served as served
-from tests.unit.controller.nodelink.deposit_steps import answered, deposit
 from tests.unit.controller.nodelink.deposit_steps import behind as behind
-from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, report
+from tests.unit.controller.nodelink.deposit_steps import deposit, send_buffered_reports
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, build_report
 from tools.lab.waiting import DEADLINE_S, until
 
 #: What a node is sent that a relay does not read: many times the window of a stream.
@@ -27,25 +27,25 @@ FRAMES, FRAME_BYTES = 100, 100_000
 
 @pytest.mark.usefixtures("behind")
 async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applied_once(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    [stream] = served.host.relay_links.streams.values()
+    [stream] = controller.host.relay_links.streams.values()
     # More than a connection holds that nobody reads from. Only answers bypass the send window.
     for _ in range(FRAMES):
         stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
-    await relay.say(deposit=deposit(report(1, "v1")))
-    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
+    await relay.say(deposit=deposit(build_report(1, "v1")))
+    await until(lambda: controller.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            while served.host.relay_links.streams:
+            while controller.host.relay_links.streams:
                 said += 1
                 await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
-        await until(lambda: not served.host.relay_links.streams)
+        await until(lambda: not controller.host.relay_links.streams)
     assert said > MAX_QUEUED_RESPONSES - FRAMES
-    again = ScriptedRelay(served)
+    again = ScriptedRelay(controller)
     await again.greet()
-    offset = served.replica.state.next_offset
-    ack = await answered(again, deposit(report(1, "v1")))
+    offset = controller.replica.state.next_offset
+    ack = await send_buffered_reports(again, deposit(build_report(1, "v1")))
     assert (ack.sequence, ack.problem) == (1, "")
-    assert served.replica.state.next_offset == offset
+    assert controller.replica.state.next_offset == offset

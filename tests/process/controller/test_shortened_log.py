@@ -14,20 +14,20 @@ from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import PayloadStore
-from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept
-from tests.unit.controller.replica.compacting import Compacting, leader, small_segments
+from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive
+from tests.unit.controller.replica.compacting import CompactingReplica, leader, small_segments
 
 __all__ = ["few_at_once", "leader", "small_segments"]
 
 
-async def test_old_events_may_be_removed_during_a_backup(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 150)
+async def test_old_events_may_be_removed_during_a_backup(leader: CompactingReplica, tmp_path: Path) -> None:
+    await fill_archive(leader, 150)
     stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
     backup = BackupBuilder(BackupSources(leader.replica, *stores, None))
     manifest = await backup.prepare()
     pieces = backup.chunks()
     file = await anext(pieces) + await anext(pieces)
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     file += b"".join([piece async for piece in pieces])
 
     reader = BackupReader(io.BytesIO(file))

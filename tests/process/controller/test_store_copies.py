@@ -11,19 +11,19 @@ import pytest
 import controller.readmodel.store.store as under_test
 from federation.events.aspects import NODE_SPEC
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_store import contents
+from tests.support.fakes.federation_store import state_contents
 from tests.unit.controller.readmodel.store.conftest import log as log
 from tests.unit.controller.readmodel.store.conftest import opened as opened
 from tests.unit.controller.readmodel.store.conftest import path as path
 from tests.unit.controller.readmodel.store.conftest import quick as quick
-from tests.unit.controller.readmodel.store.opened import Log, Opened
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState
 
 
 async def test_every_crash_image_is_either_recovered_correctly_or_discarded(
-    path: Path, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "BATCH_SUBJECTS", 1)
-    one = Opened(path, log, max_hot_subjects=3)
+    one = StoredState(path, log, max_hot_subjects=3)
     await one.open()
     for number in range(12):
         log.write("nodes/n1", NODE_SPEC, node_pb2.NodeSpec(display_name=f"v{number}"))
@@ -35,8 +35,8 @@ async def test_every_crash_image_is_either_recovered_correctly_or_discarded(
         for file in sorted(path.parent.glob("store.sqlite*"), reverse=True):
             if file.is_file():
                 shutil.copy(file, image / file.name)
-        survivor = Opened(image / "store.sqlite", log)
+        survivor = StoredState(image / "store.sqlite", log)
         await survivor.open()
-        assert contents(survivor.state) == contents(log.controller.state)
+        assert state_contents(survivor.state) == state_contents(log.controller.state)
         await survivor.store.close()
     await one.store.close()

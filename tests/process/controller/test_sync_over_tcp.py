@@ -13,29 +13,29 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from souverix.trust.documents import sha256_digest
-from tests.unit.controller.linked_federation import Tree, tree_in
-from tests.unit.controller.sync.blob_steps import acknowledged, observe, store_of
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
+from tests.unit.controller.sync.blob_steps import acknowledged_sequence, blob_store, write_inventory
 from tests.unit.controller.sync.conftest import tree as tree
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 
 
-async def test_interrupted_chunk_resumes_in_the_next_session(tree: Tree) -> None:
+async def test_interrupted_chunk_resumes_in_the_next_session(tree: ControllerTree) -> None:
     data = random.Random(1).randbytes(250_000)
     host, _, port = tree.add("global").address.rpartition(":")
     async with TcpProxy(host, int(port)) as link:
         zone = tree.add("zone", "global", dial=link.endpoint)
         await tree.start()
         link.stall_after(150_000)
-        stream = await observe(zone, "n1", data)
+        stream = await write_inventory(zone, "n1", data)
         path = tree["global"].links.peer_path(zone.name)
         await until(lambda: sum(path.incomplete.received_sizes.values()) > 100_000, "a part of the chunk")
         link.cut()
         before = link.request_bytes
         link.heal()
-        await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
+        await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
         assert link.request_bytes - before < 180_000
-        assert await store_of(tree["global"]).get(sha256_digest(data)) == data
+        assert await blob_store(tree["global"]).get(sha256_digest(data)) == data
 
 
 def reason_of(error: grpc.aio.AioRpcError) -> str:
@@ -47,9 +47,9 @@ def reason_of(error: grpc.aio.AioRpcError) -> str:
 
 
 @pytest.fixture
-async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
+async def proxied_pair(tmp_path: Path) -> AsyncIterator[tuple[ControllerTree, TcpProxy]]:
     """A pair whose link a test can break."""
-    async with tree_in(tmp_path / "proxied") as tree:
+    async with run_controller_tree(tmp_path / "proxied") as tree:
         tree.add("global")
         port = int(tree["global"].address.rpartition(":")[2])
         async with TcpProxy("127.0.0.1", port) as link:
@@ -60,8 +60,10 @@ async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
             await tree.stop()
 
 
-async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(proxied: tuple[Tree, TcpProxy]) -> None:
-    tree, link = proxied
+async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(
+    proxied_pair: tuple[ControllerTree, TcpProxy],
+) -> None:
+    tree, link = proxied_pair
     zone = tree["zone"]
     link.swallow_replies()
     writing = asyncio.create_task(zone.create_policy("zone", "lost-answer", request_id="r-1"))
@@ -77,7 +79,7 @@ async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(proxied: tup
     assert again.receipt.repeated_request
 
 
-async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Tree) -> None:
+async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: ControllerTree) -> None:
     tree.add("global")
     port = int(tree["global"].address.rpartition(":")[2])
     async with TcpProxy("127.0.0.1", port) as slow, TcpProxy("127.0.0.1", port) as quick:

@@ -52,7 +52,7 @@ def tool(swtpm: Swtpm, name: str, *arguments: str | Path) -> bytes:
     return run(f"tpm2_{name}", f"--tcti=swtpm:path={swtpm.path}", *arguments)
 
 
-def quoted(keys: NodeKeys, bank: str = "sha256") -> Attest:
+def quote_and_verify(keys: NodeKeys, bank: str = "sha256") -> Attest:
     signed = keys.tpm.quote(keys.attestation.wrapped, {bank: range(24)}, NONCE)
     return verify_attest(keys.attestation.public, *signed)
 
@@ -66,7 +66,7 @@ def use_all(keys: NodeKeys) -> None:
     signed = tpm.certify(keys.tls.wrapped, attestation.wrapped, NONCE)
     stated = verify_attest(attestation.public, *signed)
     assert (stated.type, stated.certified_name) == (CERTIFICATION, keys.tls.public.name)
-    assert stated.extra_data == quoted(keys).extra_data == NONCE
+    assert stated.extra_data == quote_and_verify(keys).extra_data == NONCE
     keys.tls.public_key().verify(keys.tls.sign(b"text", ECDSA), b"text", ECDSA)
     peer = ec.generate_private_key(ec.SECP256R1())
     shared = peer.exchange(ec.ECDH(), keys.secrets.public_key())
@@ -84,12 +84,12 @@ def test_power_loss_does_not_count_as_an_authorization_failure(new_tpm: NewTpm) 
     swtpm = new_tpm(endorsement_keys=tuple(ENDORSEMENT_PROFILES))
     keys = NodeKeys.create(swtpm.tpm)
     assert list(keys.endorsement_fingerprints) == swtpm.fingerprints
-    first = quoted(keys).counters
+    first = quote_and_verify(keys).counters
     for _ in range(10):
         use_all(keys)
         swtpm.power_cut()
     assert wrong_passwords(swtpm) == 0
-    assert quoted(keys).counters.reset == first.reset + 10
+    assert quote_and_verify(keys).counters.reset == first.reset + 10
 
 
 def test_three_power_losses_lock_out_a_default_key_but_not_node_keys(
@@ -145,7 +145,7 @@ def test_stopped_cleared_and_replaced_tpms_are_distinguished(new_tpm: NewTpm) ->
     assert swtpm.tpm.endorsement_keys() == endorsement
     new = NodeKeys.create(swtpm.tpm)
     use_all(new)
-    assert quoted(new).counters[:2] == (0, 0)  # and so they are not masked
+    assert quote_and_verify(new).counters[:2] == (0, 0)  # and so they are not masked
 
     swtpm.replace()
     with pytest.raises(OtherTpmError):
@@ -156,7 +156,7 @@ def test_cloned_tpm_has_the_same_keys_but_is_detectable_by_its_counters(new_tpm:
     swtpm = new_tpm()
     keys = NodeKeys.create(swtpm.tpm)
     with swtpm.clone() as clone:
-        assert quoted(NodeKeys.from_pem(keys.to_pem(), clone.tpm)).counters > quoted(keys).counters
+        assert quote_and_verify(NodeKeys.from_pem(keys.to_pem(), clone.tpm)).counters > quote_and_verify(keys).counters
 
 
 def test_stored_keys_load_without_the_tpm_and_corruption_is_detected(new_tpm: NewTpm) -> None:
@@ -179,8 +179,8 @@ def test_quote_covers_pcrs_from_active_banks_only(new_tpm: NewTpm) -> None:
     values = swtpm.tpm.read_pcrs({"sha256": range(24), "sha384": range(24)})
     assert (swtpm.tpm.get_active_banks(), values["sha256"]) == (["sha384"], {})
     assert values["sha384"][9] == hashlib.sha384(bytes(48) + b"e" * 48).digest()
-    assert quoted(keys, "sha384").digest == hashlib.sha256(b"".join(values["sha384"].values())).digest()
-    inactive = quoted(keys)
+    assert quote_and_verify(keys, "sha384").digest == hashlib.sha256(b"".join(values["sha384"].values())).digest()
+    inactive = quote_and_verify(keys)
     assert (inactive.selection, inactive.digest) == ({"sha256": ()}, hashlib.sha256().digest())
 
 

@@ -23,7 +23,7 @@ HOSTILE_CONTROL = f"{HOSTILE}-control"
 
 
 @dataclass
-class Attacked:
+class AttackedFederation:
     """The controllers under attack, and what the tests need to play the child."""
 
     federation: LocalFederation
@@ -63,7 +63,7 @@ class Attacked:
 
 
 @pytest.fixture(scope="module")
-def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
+def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedFederation]:
     plans = [
         DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
         DomainPlan("edge-zone-a1", ROOT, log="sqlite"),
@@ -80,7 +80,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         with Clients(federation.address(ROOT)) as root, Clients(federation.address("edge-zone-a1")) as zone:
             zone.create_policy("edge-zone-a1", "standing", "v1")
             root.wait_for_policy("edge-zone-a1", "standing", "v1")
-            attacked = Attacked(federation, root, zone)
+            attacked = AttackedFederation(federation, root, zone)
             wait_until(
                 lambda: sum(lane == "state" for _, _, lane in attacked.positions()) == 2,
                 "both ends to record their link's first sync",
@@ -89,7 +89,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
 
 
 @pytest.fixture(autouse=True)
-def _unchanged(attacked: Attacked) -> Iterator[None]:
+def _unchanged(attacked: AttackedFederation) -> Iterator[None]:
     """Checks after each test that the controllers still serve, and that only audit entries were written."""
     before = attacked.positions()
     yield

@@ -111,7 +111,7 @@ class Forger:
         return _copy(self._memory.commits[-1].runs[0])
 
 
-def changed(run: event_pb2.Run, change: Callable[[event_pb2.Run], None]) -> event_pb2.Run:
+def tampered_copy(run: event_pb2.Run, change: Callable[[event_pb2.Run], None]) -> event_pb2.Run:
     """Returns a copy of a run with a fault in it."""
     copy = _copy(run)
     change(copy)

@@ -9,11 +9,11 @@ import grpc
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-from tests.process.hostile_input.conftest import Attacked
+from tests.process.hostile_input.conftest import AttackedFederation
 from tools.lab.waiting import DEADLINE_S
 
 
-def _link(attacked: Attacked, *requests: nodelink_pb2.ConnectRequest) -> nodelink_pb2.LinkGoodbye:
+def _link(attacked: AttackedFederation, *requests: nodelink_pb2.ConnectRequest) -> nodelink_pb2.LinkGoodbye:
     """Sends these frames as an agent; the goodbye that ends the stream."""
     with grpc.insecure_channel(attacked.address) as channel:
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(channel)
@@ -30,13 +30,13 @@ def _hello(node: str, **fields: Any) -> nodelink_pb2.ConnectRequest:
 
 
 @pytest.mark.parametrize("node", ["", "../../etc", "a\x00b", "x" * 100_000, "UPPER", "nodes/n1"])
-def test_agent_with_an_invalid_name_is_disconnected(attacked: Attacked, node: str) -> None:
+def test_agent_with_an_invalid_name_is_disconnected(attacked: AttackedFederation, node: str) -> None:
     goodbye = _link(attacked, _hello(node))
     assert goodbye.reason in (nodelink_pb2.LINK_END_PROTOCOL_ERROR, nodelink_pb2.LINK_END_UNKNOWN_NODE)
     assert goodbye.message
 
 
-def test_agent_that_skips_the_hello_is_disconnected(attacked: Attacked) -> None:
+def test_agent_that_skips_the_hello_is_disconnected(attacked: AttackedFederation) -> None:
     for request in (
         nodelink_pb2.ConnectRequest(),
         nodelink_pb2.ConnectRequest(heartbeat=nodelink_pb2.AgentHeartbeat()),

@@ -23,9 +23,9 @@ from souverix.v1 import (
     policy_pb2,
     signing_key_pb2,
 )
-from tests.process.hostile_input.conftest import ROOT, Attacked
+from tests.process.hostile_input.conftest import ROOT, AttackedFederation
 from tests.support.builders.components import app
-from tools.lab.clients import PRINCIPAL, reason_of
+from tools.lab.clients import PRINCIPAL, error_reason
 from tools.lab.waiting import DEADLINE_S
 
 METHODS = [
@@ -78,7 +78,7 @@ TOO_LARGE = 300 * 1024
 
 
 def _call(
-    attacked: Attacked, method: MethodDescriptor, data: bytes, quiet_s: float = DEADLINE_S
+    attacked: AttackedFederation, method: MethodDescriptor, data: bytes, quiet_s: float = DEADLINE_S
 ) -> grpc.RpcError | None:
     """Sends bytes to a method; the refusal, or None when it answered, or was a watch and said nothing for `quiet_s`."""
     with grpc.insecure_channel(attacked.address, options=[("grpc.max_send_message_length", -1)]) as channel:
@@ -143,11 +143,13 @@ def _bad_values(field: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
-def test_every_method_returns_a_clean_status_for_garbage_input(attacked: Attacked, method: MethodDescriptor) -> None:
+def test_every_method_returns_a_clean_status_for_garbage_input(
+    attacked: AttackedFederation, method: MethodDescriptor
+) -> None:
     refused = _call(attacked, method, b"\xff\xff\xff")
     assert refused is not None
     assert refused.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert reason_of(refused) == "MALFORMED"
+    assert error_reason(refused) == "MALFORMED"
     refused = _call(attacked, method, bytes(4 * 1024 * 1024 + 1))
     assert refused is not None
     assert refused.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -155,11 +157,11 @@ def test_every_method_returns_a_clean_status_for_garbage_input(attacked: Attacke
         refused = _call(attacked, method, request.SerializeToString(), QUIET_S)
         if refused is not None:
             assert refused.code() in CLEAN, (str(request)[:200], refused)
-            assert reason_of(refused), (str(request)[:200], refused)
+            assert error_reason(refused), (str(request)[:200], refused)
             assert len(refused.details() or "") > 10
 
 
-def test_undecodable_frame_terminates_the_rpc(attacked: Attacked) -> None:
+def test_undecodable_frame_terminates_the_rpc(attacked: AttackedFederation) -> None:
     with grpc.insecure_channel(attacked.address) as channel:
         for service in ("souverix.internal.v1.SyncService", "souverix.agent.v1.NodeLinkService"):
             call = channel.stream_stream(f"/{service}/Connect", _as_it_is, _as_it_is)
@@ -232,16 +234,18 @@ def _nested(levels: int) -> struct_pb2.Struct:
         ("BatchCreateNodes", node_pb2.BatchCreateNodesRequest(items=[node_pb2.CreateNodeRequest(domain=ROOT)] * 501)),
     ],
 )
-def test_input_over_the_limits_is_rejected_with_a_reason(attacked: Attacked, method: str, request_: Message) -> None:
+def test_input_over_the_limits_is_rejected_with_a_reason(
+    attacked: AttackedFederation, method: str, request_: Message
+) -> None:
     stub = getattr(attacked.root.stub, method)
     with pytest.raises(grpc.RpcError) as refused:
         stub(request_, timeout=DEADLINE_S, metadata=PRINCIPAL)
     assert refused.value.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND)
-    assert reason_of(refused.value)
+    assert error_reason(refused.value)
 
 
 @pytest.mark.parametrize("principal", ["nobody", "user:", "user:a b", "USER:a", "user:" + "x" * 200])
-def test_malformed_principal_is_rejected(attacked: Attacked, principal: str) -> None:
+def test_malformed_principal_is_rejected(attacked: AttackedFederation, principal: str) -> None:
     for policy in ("p1", "../p1"):
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy)
         with pytest.raises(grpc.RpcError) as refused:
@@ -249,7 +253,7 @@ def test_malformed_principal_is_rejected(attacked: Attacked, principal: str) -> 
         assert refused.value.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
-def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: Attacked) -> None:
+def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: AttackedFederation) -> None:
     began_s, before = time.monotonic(), attacked.audit_entries()
     for number in range(300):
         with pytest.raises(grpc.RpcError):

@@ -11,8 +11,8 @@ import pytest
 from federation.events.clock import ms_to_hlc
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
-from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, Attacked
-from tests.process.hostile_input.played_child import HostileChild, changed
+from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, AttackedFederation
+from tests.process.hostile_input.played_child import HostileChild, tampered_copy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 
@@ -24,7 +24,7 @@ def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
     return str(said.message)
 
 
-def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> None:
+def test_frame_before_the_handshake_closes_the_session(attacked: AttackedFederation) -> None:
     for frame in (
         {"runs": sync_pb2.Runs()},
         {"ack": sync_pb2.Ack()},
@@ -49,7 +49,7 @@ def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> No
     ],
 )
 def test_peer_that_is_not_a_child_is_disconnected(
-    attacked: Attacked, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
+    attacked: AttackedFederation, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
 ) -> None:
     with attacked.child() as child:
         child.greet(**fields)
@@ -94,9 +94,9 @@ def _skip_ahead(run: event_pb2.Run) -> None:
     ],
 )
 def test_tampered_event_run_has_no_effect(
-    attacked: Attacked, change: Callable[[event_pb2.Run], None], answer: str
+    attacked: AttackedFederation, change: Callable[[event_pb2.Run], None], answer: str
 ) -> None:
-    forged = changed(attacked.forger().run(HOSTILE, "forged"), change)
+    forged = tampered_copy(attacked.forger().run(HOSTILE, "forged"), change)
     with attacked.child() as child:
         child.begin()
         child.send_runs(forged)
@@ -105,7 +105,7 @@ def test_tampered_event_run_has_no_effect(
     assert attacked.root.policy(HOSTILE, "forged") is None
 
 
-def test_event_run_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
+def test_event_run_from_an_ancestor_domain_closes_the_session(attacked: AttackedFederation) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_runs(attacked.forger().run(ROOT, "forged"))
@@ -113,7 +113,7 @@ def test_event_run_from_an_ancestor_domain_closes_the_session(attacked: Attacked
     assert attacked.root.policy(ROOT, "forged") is None
 
 
-def test_event_run_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
+def test_event_run_from_a_sibling_domain_is_declined(attacked: AttackedFederation) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_runs(attacked.forger().run("edge-zone-a1", "forged"))
@@ -121,7 +121,7 @@ def test_event_run_from_a_sibling_domain_is_declined(attacked: Attacked) -> None
     assert attacked.root.policy("edge-zone-a1", "forged") is None
 
 
-def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
+def test_replayed_runs_are_acknowledged_and_applied_once(attacked: AttackedFederation) -> None:
     forger = attacked.forger()
     run = forger.run(HOSTILE, "replayed")
     held = []
@@ -144,7 +144,7 @@ def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> 
     assert attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"] == held[0]
 
 
-def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(attacked: Attacked) -> None:
+def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(attacked: AttackedFederation) -> None:
     year_ms = 365 * 24 * 3600 * 1000
     now_ms = time.time_ns() // 1_000_000
 

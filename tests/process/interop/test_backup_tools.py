@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.formats.backup.keys import format_key_file, parse_recipient, read_key
-from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, read
+from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, read_backup
 
 
 def test_standard_tools_can_open_and_verify_an_unencrypted_backup(tmp_path: Path) -> None:
@@ -30,4 +30,4 @@ def test_backup_encryption_interoperates_with_age(tmp_path: Path) -> None:
     key = read_key((tmp_path / "theirs").read_bytes())
     recipient = run("age-keygen", "-y", tmp_path / "theirs").decode().strip()
     assert parse_recipient(recipient) == key.public_key().public_bytes_raw()
-    assert read(run("age", "--recipient", recipient, data=PLAIN), key) == MEMBERS
+    assert read_backup(run("age", "--recipient", recipient, data=PLAIN), key) == MEMBERS

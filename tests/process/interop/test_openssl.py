@@ -12,10 +12,10 @@ from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
-from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, create_child_ca
 
 
-def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
+def issue_certificate(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
@@ -32,7 +32,7 @@ def test_leaf_certificate_is_valid_for_souverix_and_openssl(
     certificate_tree: CertificateTree, tmp_path: Path, kind: Kind
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
-    leaf = issued(zone, certificate_tree, kind, "somebody")
+    leaf = issue_certificate(zone, certificate_tree, kind, "somebody")
     presented = (leaf, *zone.intermediates)
     chain = verify_chain(presented, certificate_tree.root.certificates, certificate_tree.made_at)
     assert str(chain.identity) == f"spiffe://{TRUST_DOMAIN}/edge-zone-a1/{kind}/somebody"
@@ -48,11 +48,11 @@ def test_ca_without_delegation_cannot_have_subordinate_cas(certificate_tree: Cer
     region = certificate_tree.authorities["region-a"]
     certificate = region.issue_ca(key.public_key(), "edge-zone-a9", at, may_delegate=False)
     zone = IssuingCa(key, (certificate, *region.certificates))
-    leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
+    leaf = issue_certificate(zone, certificate_tree, Kind.NODE, "n1")
     presented = (leaf, *zone.intermediates)
     assert verify_chain(presented, certificate_tree.root.certificates, at)
-    below = authority_below(zone, "cluster-1", at)
-    presented = (issued(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
+    below = create_child_ca(zone, "cluster-1", at)
+    presented = (issue_certificate(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
     with pytest.raises(CertificateRejected) as refused:
         verify_chain(presented, certificate_tree.root.certificates, at)
     assert refused.value.reason is Reason.OUT_OF_SCOPE

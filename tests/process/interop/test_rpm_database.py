@@ -74,7 +74,7 @@ def snapshot_files(root: Path) -> dict[str, tuple[int, bytes]]:
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def rpm_root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     build, root = tmp_path_factory.mktemp("build"), tmp_path_factory.mktemp("root")
     for name, version, architecture, extra in PACKAGES:
         (spec := build / "package.spec").write_text(
@@ -93,10 +93,10 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def root(installed: Path) -> Iterator[Path]:
+def root(rpm_root: Path) -> Iterator[Path]:
     """A copy of the system that every user can read. Its path needs escaping in a URI."""
     with tempfile.TemporaryDirectory(suffix=" #?") as directory:
-        shutil.copytree(installed, directory, dirs_exist_ok=True)
+        shutil.copytree(rpm_root, directory, dirs_exist_ok=True)
         Path(directory).chmod(0o755)
         yield Path(directory)
 

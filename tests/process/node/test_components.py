@@ -14,9 +14,9 @@ from controller.nodelink.reports import MAX_REPORT_BYTES
 from souverix.agent.v1 import action_pb2
 from souverix.node.work.supervision import supervise_updater
 from souverix.v1 import command_pb2, node_pb2
-from tests.unit.node.made_up import NODE, command
-from tests.unit.node.programs import program
-from tests.unit.node.scripted_controller import ScriptedController, serving
+from tests.unit.node.made_up import NODE, command_frame
+from tests.unit.node.programs import run_program
+from tests.unit.node.scripted_controller import ScriptedController, serve_controller
 from tools.lab.waiting import until
 
 SUCCEEDED, FAILED = command_pb2.DELIVERY_STATE_SUCCEEDED, command_pb2.DELIVERY_STATE_FAILED
@@ -38,7 +38,7 @@ esac
 """
 
 
-def wanted(version: str, document: dict[str, Any] | None = None) -> action_pb2.ResolvedConfig:
+def gateway_config(version: str, document: dict[str, Any] | None = None) -> action_pb2.ResolvedConfig:
     apply = action_pb2.ResolvedConfig(policy="p1", policy_version="7")
     apply.components["gateway"].target_version = version
     if document is not None:
@@ -75,7 +75,7 @@ class Node:
             component.spec_digest = component.target_version
         await self.controller.send(NODE, desired_state=desired)
         repair = action_pb2.ResolvedRepair(components=desired.components)
-        frame = command(command_id, apply_desired_state=repair)
+        frame = command_frame(command_id, apply_desired_state=repair)
         frame.expire_time.GetCurrentTime()
         frame.expire_time.seconds += 600
         frame.send_time.GetCurrentTime()
@@ -89,13 +89,13 @@ class Node:
 
 
 @asynccontextmanager
-async def running(path: Path, *others: str) -> AsyncIterator[Node]:
+async def run_node(path: Path, *others: str) -> AsyncIterator[Node]:
     """Runs a node with the component gateway, and with others."""
     updater = path / "updater"
     updater.write_text(UPDATER)
     updater.chmod(0o755)
     settings = path / "node.toml"
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         written = f"""\
 node = "{NODE}"
 controllers = ["{controller.address}"]
@@ -113,38 +113,38 @@ healthy_s = 0.1
 start_timeout_s = 1
 """
         settings.write_text(written)
-        async with program("souverix.node.main", "run", "--config", str(settings)):
+        async with run_program("souverix.node.main", "run", "--config", str(settings)):
             await until(lambda: NODE in controller.open_streams)
             yield Node(path, controller)
 
 
 async def test_node_converges_to_the_received_desired_state(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
-        await node.controller.send(NODE, desired_state=wanted("1", {"port": 1}))
+    async with run_node(tmp_path) as node:
+        await node.controller.send(NODE, desired_state=gateway_config("1", {"port": 1}))
         state = await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
         assert dict(node.gateway().configuration) == {"port": 1}
         assert (state.policy, state.policy_version) == ("p1", "7")
         assert state.runtime.health == node_pb2.RUNTIME_HEALTH_OK
         (node.home / "config.json").write_text('{"port": 2}')
         await until(lambda: (node.home / "config.json").read_text() == '{"port":1}')
-        await node.controller.send(NODE, desired_state=wanted("2"))
+        await node.controller.send(NODE, desired_state=gateway_config("2"))
         await node.runs("1", after=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
 async def test_command_result_reflects_the_update_outcome(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
-        done = await node.order("c1", wanted("1"))
+    async with run_node(tmp_path) as node:
+        done = await node.order("c1", gateway_config("1"))
         assert (done.state, done.output["components"]) == (SUCCEEDED, ["gateway"])
         await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
         await until(lambda: (node.state().policy, node.state().policy_version) == ("p1", "7"))
-        broken = await node.order("c2", wanted("2"))
+        broken = await node.order("c2", gateway_config("2"))
         assert broken.state == FAILED
         assert broken.error_message == "gateway: ROLLED_BACK: health check failed: no reason given"
         await node.runs("1", after=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
 async def test_each_component_has_its_own_target(tmp_path: Path) -> None:
-    async with running(tmp_path, "modem", "radio") as node:
+    async with run_node(tmp_path, "modem", "radio") as node:
 
         def versions() -> dict[str, str]:
             """The versions to which updates have succeeded."""
@@ -154,7 +154,7 @@ async def test_each_component_has_its_own_target(tmp_path: Path) -> None:
                 if each.updates and each.updates[0].state == node_pb2.UPDATE_STATE_SUCCEEDED
             }
 
-        desired = wanted("1")
+        desired = gateway_config("1")
         desired.components["modem"].target_version = "3"
         desired.components["modem"].document.update({"band": 7})
         await node.controller.send(NODE, desired_state=desired)
@@ -175,7 +175,7 @@ async def test_each_component_has_its_own_target(tmp_path: Path) -> None:
 
 
 async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
+    async with run_node(tmp_path) as node:
         unknown = action_pb2.ResolvedConfig()
         unknown.components["boiler"].target_version = "5"
         refused = await node.order("c1", unknown)
@@ -183,15 +183,15 @@ async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_pa
 
 
 async def test_a_command_fails_if_the_component_cannot_be_inspected(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
+    async with run_node(tmp_path) as node:
         (tmp_path / "updater").write_text("#!/bin/sh\necho no such tool\nexit 3\n")
-        done = await node.order("c1", wanted("1"))
+        done = await node.order("c1", gateway_config("1"))
         assert done.state == FAILED
         assert done.error_message == "gateway: the component cannot be inspected: no such tool"
 
 
 async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
+    async with run_node(tmp_path) as node:
         (node.home / "config.json").write_text(json.dumps({"numbers": [1] * 50_000}))
         await until(lambda: bool(node.gateway().config_hash))
         assert not node.gateway().HasField("configuration")

@@ -18,7 +18,7 @@ from souverix.node.storage.statedir import Database
 from souverix.node.work import event_socket
 from souverix.node.work.event_socket import MAX_CONNECTIONS, MAX_LINE_BYTES
 from tests.unit.node.made_up import NODE, running_agent
-from tests.unit.node.scripted_controller import ScriptedController, serving
+from tests.unit.node.scripted_controller import ScriptedController, serve_controller
 from tools.lab.waiting import until
 
 
@@ -51,7 +51,10 @@ async def answers(socket: str, *lines: str | bytes) -> list[str]:
 async def test_event_reported_by_a_script_reaches_the_controller(tmp_path: Path) -> None:
     controller = ScriptedController()
     path = tmp_path / "events.sock"
-    async with serving(controller), running_agent(tmp_path / "state", controller.address, event_socket=str(path)):
+    async with (
+        serve_controller(controller),
+        running_agent(tmp_path / "state", controller.address, event_socket=str(path)),
+    ):
         await until(path.exists)
         ran = await observe(
             str(path), "backup_failed", "no space left", "--program", "backup", "--severity", "error",

@@ -20,7 +20,7 @@ NAMES = re.compile(r'"[^"]*"|\b((?:souverix|rpc|process|error)_\w+)')
 
 
 @pytest.fixture(scope="module")
-def exported() -> set[str]:
+def exported_names() -> set[str]:
     """The names of all series and labels, as the exporter shows them to Prometheus."""
     port = free_port()
     settings = TelemetrySettings(prometheus_address=f"127.0.0.1:{port}")
@@ -32,11 +32,11 @@ def exported() -> set[str]:
 
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)
-def test_queries_use_only_exported_metrics(path: Path, exported: set[str]) -> None:
+def test_queries_use_only_exported_metrics(path: Path, exported_names: set[str]) -> None:
     queries = list(queries_in(yaml.safe_load(path.read_text())))
     named = {name for query in queries for name in NAMES.findall(query) if name}
     assert len(queries) > 10
-    assert named - exported == set()
+    assert named - exported_names == set()
 
 
 def test_dashboard_panels_do_not_overlap() -> None:

@@ -19,14 +19,14 @@ from tools.docs.sources import DOCS, ROOT
 
 
 @functools.cache
-def generated() -> dict[Path, str]:
+def generated_pages() -> dict[Path, str]:
     return {DOCS / name: text for name, text in reference_pages().items()}
 
 
 @pytest.fixture
 def reference() -> dict[Path, str]:
     """The generated pages, at the places that they have in the site."""
-    return generated()
+    return generated_pages()
 
 
 def test_reference_matches_the_code_and_is_not_committed(reference: dict[Path, str]) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tools.tour.shell import PROJECT, run, shown
+from tools.tour.shell import PROJECT, display_path, run
 
 
 def test_project_paths_are_relative_and_other_paths_are_absolute() -> None:
-    assert shown(PROJECT / "tools" / "tour") == "tools/tour"
-    assert shown(Path("/srv/a stick")) == "'/srv/a stick'"
+    assert display_path(PROJECT / "tools" / "tour") == "tools/tour"
+    assert display_path(Path("/srv/a stick")) == "'/srv/a stick'"
 
 
 def test_command_runs_in_the_project_directory_and_reports_its_exit_status() -> None:

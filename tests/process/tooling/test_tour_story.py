@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from tools.lab import processes as local_processes
 from tools.tour import __main__ as tour
 from tools.tour import story
-from tools.tour.stage import Stage, StepFailed
+from tools.tour.stage import StepFailed, TourEnvironment
 from tools.tour.story import STEPS, Outcome, Step, succeeded
 
 
@@ -42,7 +42,7 @@ def play_only(step: Step, directory: Path, monkeypatch: pytest.MonkeyPatch) -> t
 def test_the_files_of_a_failed_tour_are_kept(
     error: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fail(_: Stage) -> str:
+    async def fail(_: TourEnvironment) -> str:
         raise error("not as it must be")
 
     code, said = play_only(Step("title", "about", fail), tmp_path, monkeypatch)
@@ -53,7 +53,7 @@ def test_the_files_of_a_failed_tour_are_kept(
 
 @pytest.mark.usefixtures("etcd_binary")
 def test_a_tour_leaves_no_files_and_needs_no_grpcurl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def succeed(_: Stage) -> str:
+    async def succeed(_: TourEnvironment) -> str:
         monkeypatch.setattr(local_processes, "TOOLS", tmp_path)
         monkeypatch.setenv("PATH", str(tmp_path))
         return "seen"

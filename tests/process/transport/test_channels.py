@@ -30,7 +30,7 @@ async def _who(_: bytes, context: Any) -> bytes:
 
 
 @asynccontextmanager
-async def listening(files: TrustFiles, *, demand: bool = True) -> AsyncIterator[tuple[str, ReloadedCredentials]]:
+async def run_listener(files: TrustFiles, *, demand: bool = True) -> AsyncIterator[tuple[str, ReloadedCredentials]]:
     held = ReloadedCredentials(files)
     server = grpc.aio.server()
     handlers: dict[str, Any] = {"Who": grpc.unary_unary_rpc_method_handler(_who)}
@@ -44,7 +44,7 @@ async def listening(files: TrustFiles, *, demand: bool = True) -> AsyncIterator[
         await server.stop(0)
 
 
-async def ask(address: str, tls: ClientTls | None) -> str:
+async def call_whoami(address: str, tls: ClientTls | None) -> str:
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with open_channel(address, options, tls) as channel:
         who: Any = channel.unary_unary(METHOD)
@@ -52,9 +52,9 @@ async def ask(address: str, tls: ClientTls | None) -> str:
         return answer.decode()
 
 
-async def refusal_of(address: str, tls: ClientTls | None) -> str:
+async def connection_error(address: str, tls: ClientTls | None) -> str:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await ask(address, tls)
+        await call_whoami(address, tls)
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
     return refused.value.details() or ""
 
@@ -65,9 +65,9 @@ def node(certificate_tree: CertificateTree) -> Credentials:
 
 
 async def test_peers_authenticate_each_other(certificate_tree: CertificateTree, node: Credentials) -> None:
-    async with listening(certificate_tree.controller("edge-zone-a1")) as (address, _):
+    async with run_listener(certificate_tree.controller("edge-zone-a1")) as (address, _):
         for name in (node.controller_name(), None):
-            assert await ask(address, ClientTls.from_credentials(node, name)) == (
+            assert await call_whoami(address, ClientTls.from_credentials(node, name)) == (
                 "spiffe://souverix.test/edge-zone-a1/node/n1"
             )
 
@@ -76,8 +76,8 @@ async def test_controller_from_the_wrong_domain_is_rejected(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     for domain in ("edge-zone-a2", "region-a"):
-        async with listening(certificate_tree.controller(domain)) as (address, _):
-            said = await refusal_of(address, ClientTls.from_credentials(node, node.controller_name()))
+        async with run_listener(certificate_tree.controller(domain)) as (address, _):
+            said = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
             assert "Hostname Verification" in said
 
 
@@ -89,8 +89,8 @@ async def test_sibling_cannot_impersonate_another_domains_controller(
     false_name = x509.DNSName(node.controller_name())
     monkeypatch.setattr(IssuingCa, "_server_names", lambda *_: [false_name])
     sibling = certificate_tree.leaf("edge-zone-a2", Kind.CONTROLLER, "edge-zone-a1-control")
-    async with listening(sibling) as (address, _):
-        said = await refusal_of(address, ClientTls.from_credentials(node, node.controller_name()))
+    async with run_listener(sibling) as (address, _):
+        said = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
         assert "permitted subtree violation" in said
 
 
@@ -101,24 +101,24 @@ async def test_missing_or_untrusted_client_certificate_is_rejected(
     alien = stranger.leaf("region-a", Kind.USER, "admin").read()
     mixed = Credentials(alien.key, alien.certificates, node.roots)
     known = certificate_tree.leaf("region-a", Kind.USER, "alice").read()
-    async with listening(certificate_tree.controller("region-a")) as (address, _):
+    async with run_listener(certificate_tree.controller("region-a")) as (address, _):
         name = node.controller_name(levels_up=1)
-        await refusal_of(address, None)
-        await refusal_of(address, ClientTls.from_credentials(mixed, name))
-        assert await ask(address, ClientTls.from_credentials(known, name))
+        await connection_error(address, None)
+        await connection_error(address, ClientTls.from_credentials(mixed, name))
+        assert await call_whoami(address, ClientTls.from_credentials(known, name))
 
 
 async def test_expired_certificate_is_rejected(certificate_tree: CertificateTree, node: Credentials) -> None:
     brief = certificate_tree.leaf("region-a", Kind.USER, "alice", lifetime=timedelta(microseconds=1)).read()
-    async with listening(certificate_tree.controller("region-a")) as (address, _):
-        await refusal_of(address, ClientTls.from_credentials(brief, node.controller_name(levels_up=1)))
+    async with run_listener(certificate_tree.controller("region-a")) as (address, _):
+        await connection_error(address, ClientTls.from_credentials(brief, node.controller_name(levels_up=1)))
 
 
 async def test_listener_without_client_auth_accepts_anonymous_clients(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     files = certificate_tree.controller("edge-zone-a1")
-    async with listening(files, demand=False) as (address, _):
+    async with run_listener(files, demand=False) as (address, _):
         credentials = grpc.ssl_channel_credentials(root_certificates=node.roots_pem)
         options = [("grpc.ssl_target_name_override", node.controller_name())]
         async with grpc.aio.secure_channel(address, credentials, options=options) as channel:
@@ -130,7 +130,7 @@ async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     files = certificate_tree.controller("edge-zone-a1")
-    async with listening(files) as (address, held):
+    async with run_listener(files) as (address, held):
         tls = ClientTls.from_credentials(node, node.controller_name())
         async with open_channel(address, [], tls) as standing:
             who: Any = standing.unary_unary(METHOD)
@@ -142,7 +142,7 @@ async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_
             renewed = await asyncio.to_thread(served_certificate, address)
             assert renewed == held.current.leaf != first
             assert await who(b"", timeout=PATIENCE_S), "a standing connection stays"
-            assert await ask(address, tls)
+            assert await call_whoami(address, tls)
 
 
 def test_grpc_is_reconfigured_only_when_the_certificate_changes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,20 +20,20 @@ from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_identity, write_roots
 from souverix.trust.identity import Kind
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 REPLACED = "replaced by a newer generation"
 
 
-class Site:
+class CaPinningHarness:
     """A region's stolen and rebuilt CAs, a user, and one listener that presents a certificate from any CA."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.now = directory, datetime.now(UTC)
         root = new_root(keys.new_tls_key(), "fleet.example", "global", self.now)
-        self.parent = authority_below(root, "global", self.now)
-        self.stolen = authority_below(self.parent, "region", self.now, 1)
-        self.rebuilt = authority_below(self.parent, "region", self.now, 2)
+        self.parent = create_child_ca(root, "global", self.now)
+        self.stolen = create_child_ca(self.parent, "region", self.now, 1)
+        self.rebuilt = create_child_ca(self.parent, "region", self.now, 2)
         self._served = ReloadedCredentials(self.issue(self.stolen, Kind.CONTROLLER))
         self.server = grpc.aio.server()
         port = self.server.add_secure_port("127.0.0.1:0", ListenerTls(self._served).credentials())
@@ -64,15 +64,17 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    site = Site(tmp_path)
+async def site(tmp_path: Path) -> AsyncIterator[CaPinningHarness]:
+    site = CaPinningHarness(tmp_path)
     await site.server.start()
     yield site
     await site.server.stop(0)
 
 
-async def test_a_user_follows_rotations_and_rollbacks_but_never_returns_to_a_replaced_ca(site: Site) -> None:
-    rotated = authority_below(site.parent, "region", site.now, 2)
+async def test_a_user_follows_rotations_and_rollbacks_but_never_returns_to_a_replaced_ca(
+    site: CaPinningHarness,
+) -> None:
+    rotated = create_child_ca(site.parent, "region", site.now, 2)
     for ca in (site.stolen, site.rebuilt, rotated, site.rebuilt):
         await site.connect(ca)
     open_pin_file.cache_clear()  # As in a new process.
@@ -82,7 +84,7 @@ async def test_a_user_follows_rotations_and_rollbacks_but_never_returns_to_a_rep
         await site.connect(site.stolen)
 
 
-async def test_an_open_connection_is_not_reused_once_its_ca_is_replaced(site: Site) -> None:
+async def test_an_open_connection_is_not_reused_once_its_ca_is_replaced(site: CaPinningHarness) -> None:
     connections = Connections(site.context, is_blocking=False)
     async with connections.use(30) as connection:
         await site.connect(site.rebuilt)
@@ -90,22 +92,22 @@ async def test_an_open_connection_is_not_reused_once_its_ca_is_replaced(site: Si
     await connections.close()
 
 
-async def test_pins_last_for_the_process_if_the_directory_is_read_only(site: Site) -> None:
+async def test_pins_last_for_the_process_if_the_directory_is_read_only(site: CaPinningHarness) -> None:
     with mock.patch("souverix.client.pin_files.write_durably", side_effect=OSError(errno.EROFS, "read-only")):
         await site.connect(site.rebuilt)
         with pytest.raises(Unreachable, match=REPLACED):
             await site.connect(site.stolen)
 
 
-async def test_a_child_cannot_answer_at_its_parents_ip_address(site: Site) -> None:
+async def test_a_child_cannot_answer_at_its_parents_ip_address(site: CaPinningHarness) -> None:
     await site.connect(site.rebuilt)
     with pytest.raises(Unreachable, match="was the controller region"):
-        await site.connect(authority_below(site.rebuilt, "zone", site.now))
+        await site.connect(create_child_ca(site.rebuilt, "zone", site.now))
 
 
-async def test_name_constraints_apply_below_a_pinned_ca(site: Site) -> None:
+async def test_name_constraints_apply_below_a_pinned_ca(site: CaPinningHarness) -> None:
     await site.connect(site.rebuilt)
-    zone = authority_below(site.rebuilt, "zone", site.now)
+    zone = create_child_ca(site.rebuilt, "zone", site.now)
     with (
         mock.patch("souverix.trust.ca.get_domain_dns_name", return_value="region.global.fleet.example"),
         mock.patch.object(IssuingCa, "_check_permitted"),
@@ -114,31 +116,31 @@ async def test_name_constraints_apply_below_a_pinned_ca(site: Site) -> None:
         await site.connect(zone)
 
 
-async def test_a_moved_site_keeps_its_address(site: Site) -> None:
+async def test_a_moved_site_keeps_its_address(site: CaPinningHarness) -> None:
     await site.connect(site.rebuilt)
     moved = site.parent.issue_ca(site.rebuilt.key.public_key(), "moved", site.now, generation=3)
     await site.connect(IssuingCa(site.rebuilt.key, (moved, *site.parent.certificates)))
 
 
-async def test_a_pinned_zone_survives_its_parents_replacement(site: Site) -> None:
-    zone, name = authority_below(site.stolen, "zone", site.now), "zone.region.global.fleet.example"
+async def test_a_pinned_zone_survives_its_parents_replacement(site: CaPinningHarness) -> None:
+    zone, name = create_child_ca(site.stolen, "zone", site.now), "zone.region.global.fleet.example"
     await site.connect(zone, name)
     await site.connect(site.rebuilt)
     await site.connect(zone, name)
     with pytest.raises(Unreachable, match=REPLACED):
-        await site.connect(authority_below(site.stolen, "zone", site.now, 99), name)
+        await site.connect(create_child_ca(site.stolen, "zone", site.now, 99), name)
     signed_again = site.rebuilt.issue_successor(zone.key.public_key(), zone.certificate, site.now)
     await site.connect(IssuingCa(zone.key, (signed_again, *site.rebuilt.certificates)), name)
 
 
-async def test_a_ca_file_without_a_federation_root_is_used_as_it_is(site: Site) -> None:
+async def test_a_ca_file_without_a_federation_root_is_used_as_it_is(site: CaPinningHarness) -> None:
     site.user.roots.write_bytes(to_pem([site.rebuilt.certificate]))
     await site.connect(site.rebuilt)
     with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
         await site.connect(site.stolen)
 
 
-async def test_a_machine_with_an_old_certificate_pins_the_replacement(site: Site) -> None:
+async def test_a_machine_with_an_old_certificate_pins_the_replacement(site: CaPinningHarness) -> None:
     node = site.issue(site.stolen, Kind.NODE).read()
     tls = ClientTls.from_credentials(node, node.controller_name())
     async with Dialer(environment={}) as dialer:
@@ -151,7 +153,7 @@ async def test_a_machine_with_an_old_certificate_pins_the_replacement(site: Site
             await dialer.open([site.context.server], tls)
 
 
-async def test_a_configured_pin_file_outlives_the_process(site: Site) -> None:
+async def test_a_configured_pin_file_outlives_the_process(site: CaPinningHarness) -> None:
     file = site.directory / "pins.json"
     site.context = replace(site.context, ca_pins=str(file))
     await site.connect(site.rebuilt)
@@ -161,18 +163,18 @@ async def test_a_configured_pin_file_outlives_the_process(site: Site) -> None:
         await site.connect(site.stolen)
 
 
-async def test_a_replacement_also_supersedes_the_name_from_before_a_move(site: Site) -> None:
+async def test_a_replacement_also_supersedes_the_name_from_before_a_move(site: CaPinningHarness) -> None:
     former_name, name = "region.global.fleet.example", "moved.global.fleet.example"
     moved = site.parent.issue_ca(site.stolen.key.public_key(), "moved", site.now, generation=2)
     await site.connect(site.stolen, former_name)
     await site.connect(IssuingCa(site.stolen.key, (moved, *site.parent.certificates)), name)
-    await site.connect(authority_below(site.parent, "moved", site.now, 3), name)
+    await site.connect(create_child_ca(site.parent, "moved", site.now, 3), name)
     open_pin_file.cache_clear()
 
     for ca, server_name in (
         (site.stolen, former_name),
         (site.stolen, ""),
-        (authority_below(site.stolen, "child", site.now, 99), ""),
+        (create_child_ca(site.stolen, "child", site.now, 99), ""),
     ):
         with pytest.raises(Unreachable, match=REPLACED):
             await site.connect(ca, server_name)

@@ -33,7 +33,7 @@ ACCEPTED = "Method not found"
 
 
 @dataclass
-class Site:
+class TpmChannelHarness:
     tpm: Swtpm
     files: TrustFiles
     address: str
@@ -52,7 +52,7 @@ def answer(channel: Any) -> str:
 
 
 @pytest.fixture
-def site(new_tpm: Callable[[], Swtpm], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(new_tpm: Callable[[], Swtpm], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TpmChannelHarness]:
     monkeypatch.setattr(channels, "_signing_channels", 0)
     certificates, tpm = LocalCertificates(tmp_path, [("global", "")]), new_tpm()
     keys, issuer = NodeKeys.create(tpm.tpm), certificates.issuer("global")
@@ -63,11 +63,13 @@ def site(new_tpm: Callable[[], Swtpm], tmp_path: Path, monkeypatch: pytest.Monke
     server = grpc.server(ThreadPoolExecutor(1))
     port = server.add_secure_port("127.0.0.1:0", ListenerTls(ReloadedCredentials(served)).credentials())
     server.start()
-    yield Site(tpm, TrustFiles.in_directory(directory), f"127.0.0.1:{port}", certificates.client_tls("global"))
+    yield TpmChannelHarness(
+        tpm, TrustFiles.in_directory(directory), f"127.0.0.1:{port}", certificates.client_tls("global")
+    )
     server.stop(0).wait()
 
 
-def test_tpm_signing_error_reaches_the_caller(site: Site) -> None:
+def test_tpm_signing_error_reaches_the_caller(site: TpmChannelHarness) -> None:
     assert ACCEPTED in answer(site.channel())
     site.tpm.power_cut()
     assert ACCEPTED in answer(site.channel())
@@ -76,7 +78,7 @@ def test_tpm_signing_error_reaches_the_caller(site: Site) -> None:
 
 
 def test_slow_signature_blocks_no_other_channel_and_can_finish_after_close(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: TpmChannelHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, released = threading.Event(), threading.Event()
 
@@ -100,7 +102,7 @@ def test_slow_signature_blocks_no_other_channel_and_can_finish_after_close(
     assert ACCEPTED in answer(site.channel())
 
 
-def test_grpc_uses_one_thread_per_open_tpm_channel(site: Site) -> None:
+def test_grpc_uses_one_thread_per_open_tpm_channel(site: TpmChannelHarness) -> None:
     before = set(threading.enumerate())
     with site.channel():
         (thread,) = (each for each in set(threading.enumerate()) - before if "lambda" in each.name)
@@ -108,7 +110,7 @@ def test_grpc_uses_one_thread_per_open_tpm_channel(site: Site) -> None:
     assert channels.tpm_channel_count() == 1
 
 
-def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
+def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: TpmChannelHarness) -> None:
     site.tpm.stop()
     own = site.files.read()
     root = new_root(new_tls_key(), "souverix.local", "global", datetime.now(UTC)).certificate
@@ -116,7 +118,7 @@ def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
         assert rechain_credentials(own, (*own.roots, root), authorities).key_pem == own.key_pem
 
 
-def test_corrupt_keys_are_not_mistaken_for_a_cleared_tpm(site: Site) -> None:
+def test_corrupt_keys_are_not_mistaken_for_a_cleared_tpm(site: TpmChannelHarness) -> None:
     first, _, *rest = site.files.key.read_bytes().splitlines(keepends=True)
     site.files.key.write_bytes(b"".join((first, *rest)))
     with pytest.raises(FilesUnusable, match=r"identity\.pem: .* corrupt"):

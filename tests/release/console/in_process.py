@@ -22,7 +22,7 @@ from souverix.console.frame import STATIC
 from tests.fleet.console import console_client
 from tests.fleet.fleet import ADMIN, Fleet
 from tests.fleet.runtime import simulated_hosts
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.windows import BARRIERS, open_console_page
 from tests.support.confinement import confined
 from tools.lab.browser import PHONE, WIDE
 
@@ -72,7 +72,7 @@ def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[
         route.fulfill(status=response.status_code, headers=dict(response.headers), body=response.content)
 
     try:
-        with opened(browser, str(client.base_url), serve=serve) as page:
+        with open_console_page(browser, str(client.base_url), serve=serve) as page:
             page.set_viewport_size(WIDE)
             yield page
             page.goto("about:blank")  # Stops the polling for updates.
@@ -80,7 +80,7 @@ def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[
         fleet.clock.run(stack.aclose())
 
 
-def expect_shown(element: Locator, *patterns: str) -> None:
+def expect_visible_text(element: Locator, *patterns: str) -> None:
     """Asserts that an element's visible text matches each regular expression. A space matches any white space."""
     expect(element).to_be_visible()
     for pattern in patterns:

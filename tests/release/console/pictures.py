@@ -14,8 +14,16 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, expect
 
-from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, RELAY, Stage, staged
-from tests.process.console.windows import opened
+from tests.process.console.stage import (
+    ADMIN,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    MINE_ADMIN,
+    RELAY,
+    SampleFederation,
+    run_sample_federation,
+)
+from tests.process.console.windows import open_console_page
 from tests.release.console.crawl import crawl, samples
 from tools.demo.federation import ZONE, running_demo
 from tools.demo.releases import COMPONENT
@@ -37,9 +45,9 @@ PICTURES = {
 }
 
 
-def illustrate_docs(browser: Browser, stage: Stage) -> None:
+def illustrate_docs(browser: Browser, stage: SampleFederation) -> None:
     for name, (user, address) in PICTURES.items():
-        with opened(browser, stage.console(user)) as page:
+        with open_console_page(browser, stage.console(user)) as page:
             page.set_viewport_size(WIDE)
             page.goto(address)
             page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
@@ -51,7 +59,7 @@ def illustrate_demo(browser: Browser, directory: Path) -> None:
         os.environ["SOUVERIX_CONTEXTS"] = str(write_contexts(demo))
         populate(demo)
         wait_until(lambda: "PAUSED" in ctl(f"get rollout {FAILED_ROLLOUT}"), "the rollback")
-        with opened(browser, demo.console_url()) as page:
+        with open_console_page(browser, demo.console_url()) as page:
             page.set_viewport_size(WIDE)
             for name, address in (("node", f"/nodes/{STANDBY}"), ("rollout", f"/domains/{ZONE}/rollouts/{COMPONENT}")):
                 page.goto(address)
@@ -62,8 +70,8 @@ def illustrate_demo(browser: Browser, directory: Path) -> None:
             page.screenshot(path=DOCS / "fleet.png", animations="disabled")
 
 
-def picture_pages(browser: Browser, stage: Stage, directory: Path) -> None:
-    with opened(browser, stage.console()) as page:
+def picture_pages(browser: Browser, stage: SampleFederation, directory: Path) -> None:
+    with open_console_page(browser, stage.console()) as page:
         for address in samples(crawl(stage.http())):
             page.goto(address)
             name = "-".join(re.findall(r"\w+", address))[:80] or "fleet"
@@ -78,6 +86,9 @@ if __name__ == "__main__":
     with chromium() as window:
         with tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch:
             illustrate_demo(window, Path(scratch))
-        with tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch, staged(Path(scratch)) as running:
+        with (
+            tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch,
+            run_sample_federation(Path(scratch)) as running,
+        ):
             illustrate_docs(window, running)
             picture_pages(window, running, Path(sys.argv[1]))

@@ -8,15 +8,17 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, expect
 
-from tests.process.console.stage import ADMIN, HARBOUR, MINE, MINE_ADMIN, REGION, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import ADMIN, HARBOUR, MINE, MINE_ADMIN, REGION, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.mark.parametrize(("user", "peer"), [(ADMIN, MINE), (MINE_ADMIN, REGION)])
-def test_disconnected_zone_is_autonomous_on_both_sides(browser: Browser, stage: Stage, user: str, peer: str) -> None:
-    with opened(browser, stage.console(user)) as page:
+def test_disconnected_zone_is_autonomous_on_both_sides(
+    browser: Browser, stage: SampleFederation, user: str, peer: str
+) -> None:
+    with open_console_page(browser, stage.console(user)) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/domains/{MINE}")
         panel = page.get_by_role("region", name=f"Link to {peer}")
@@ -29,8 +31,8 @@ def test_disconnected_zone_is_autonomous_on_both_sides(browser: Browser, stage: 
         assert not page.evaluate(BARRIERS)
 
 
-def test_nodes_behind_a_partition_show_their_last_known_state(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console()) as page:
+def test_nodes_behind_a_partition_show_their_last_known_state(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console()) as page:
         page.goto(f"/domains/{MINE}")
         panel = page.get_by_role("region", name=f"Link to {MINE}")
         panel.get_by_role("link", name="nodes were live").press("Enter")
@@ -38,8 +40,8 @@ def test_nodes_behind_a_partition_show_their_last_known_state(browser: Browser, 
         expect(row).to_contain_text(re.compile(r"was ● live\s+[<\d ]+m ago"))
 
 
-def test_live_pulses_unless_motion_is_reduced(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console()) as page:
+def test_live_pulses_unless_motion_is_reduced(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console()) as page:
         page.goto(f"/domains/{HARBOUR}/nodes")
         symbol = page.locator(".mode > .mode-live").first
         expect(symbol).to_have_css("animation-name", "mode-pulse")

@@ -8,8 +8,8 @@ from pathlib import Path
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect
 
-from tests.process.console.consoles import showing
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.consoles import run_console
+from tests.process.console.windows import BARRIERS, open_console_page
 from tests.process.ctl import Ctl
 from tests.process.updated_nodes import TOP
 from tests.support.small_disk import MIB
@@ -69,10 +69,10 @@ def test_a_release_is_exported_reviewed_and_imported(browser: Browser, tmp_path:
         )
         root("create", "policy", "global/release", "--version=gateway=7.1", "--soak-time=1s", "--yes")
         with (
-            showing(root) as root_address,
-            showing(island) as island_address,
-            opened(browser, root_address) as at_root,
-            opened(browser, island_address) as at_island,
+            run_console(root) as root_address,
+            run_console(island) as island_address,
+            open_console_page(browser, root_address) as at_root,
+            open_console_page(browser, island_address) as at_island,
         ):
             first, *others = export(at_root, tmp_path)
             assert others

@@ -12,7 +12,7 @@ from playwright.sync_api import Locator, Page, expect
 from souverix.v1 import domain_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
-from tests.release.console.in_process import assert_accessible, expect_shown
+from tests.release.console.in_process import assert_accessible, expect_visible_text
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 
 pytestmark = pytest.mark.timeout(300)
@@ -24,7 +24,7 @@ BLUE, PURPLE, RED = range(190, 250), range(260, 300), range(345, 360)
 
 def expect_mode(panel: Locator, label: str, hues: range) -> None:
     mode = panel.locator(".mode").first
-    expect_shown(mode, label)
+    expect_visible_text(mode, label)
     colour = mode.locator(".sign").evaluate("sign => getComputedStyle(sign).color")
     hue, _, _ = colorsys.rgb_to_hsv(*map(int, re.findall(r"\d+", colour)))
     assert int(hue * 360) in hues, colour
@@ -32,7 +32,7 @@ def expect_mode(panel: Locator, label: str, hues: range) -> None:
 
 def expect_replay(panel: Locator, unit: str) -> None:
     expect_mode(panel, "↻ replaying", PURPLE)
-    expect_shown(panel, rf"Replay done in .+m [\d,]+ of [\d,]+ {unit}")
+    expect_visible_text(panel, rf"Replay done in .+m [\d,]+ of [\d,]+ {unit}")
     progress = panel.get_by_role("progressbar", name="Replay")
     expect(progress).to_be_visible()
     assert 0 < progress.evaluate("bar => bar.position") < 1
@@ -70,7 +70,7 @@ def test_a_node_is_live_then_autonomous_or_disconnected(fleet: Fleet, console: P
     node.stop()
     fleet.advance(seconds=130)
     expect_mode(panel, "✕ disconnected", RED)
-    expect_shown(panel, "Agent stopped", "Last seen 2m ago")
+    expect_visible_text(panel, "Agent stopped", "Last seen 2m ago")
     assert_accessible(console)
 
 
@@ -81,7 +81,7 @@ def test_a_delayed_node_shows_its_latency(fleet: Fleet, console: Page) -> None:
 
     panel = open_node_panel(console)
     expect_mode(panel, "◐ delayed", YELLOW)
-    expect_shown(panel, r"Latency 1[.,]5")
+    expect_visible_text(panel, r"Latency 1[.,]5")
     assert_accessible(console)
 
 
@@ -96,7 +96,7 @@ def test_scheduled_nodes_and_zones_are_edge_cached_until_they_return(fleet: Flee
     for open_panel in (open_node_panel, open_zone_panel):
         panel = open_panel(console)
         expect_mode(panel, "▣ edge cached", BLUE)
-        expect_shown(panel, r"Expected return in \dm")
+        expect_visible_text(panel, r"Expected return in \dm")
         assert_accessible(console)
 
 
@@ -116,14 +116,14 @@ def test_a_node_returns_and_replays_its_backlog(fleet: Fleet, console: Page, mon
     panel = open_node_panel(console)
     expect_mode(panel, "↩ returning", YELLOW)
     expect(panel.locator(".sign")).to_have_css("animation-name", "mode-pulse")
-    expect_shown(panel, r"\d+ reports pending")
+    expect_visible_text(panel, r"\d+ reports pending")
 
     advance_until(fleet, lambda: fleet.root.node("n1").connectivity.sync_debt.replay_eta.seconds)
     expect_replay(open_node_panel(console), "reports received")
     assert_accessible(console)
 
     advance_until(fleet, lambda: not fleet.root.node_ids("mode = REPLAYING"))
-    expect_shown(open_node_panel(console), r"Last replay: .* (\d+) of \1 reports received")
+    expect_visible_text(open_node_panel(console), r"Last replay: .* (\d+) of \1 reports received")
 
 
 def test_a_zone_returns_and_replays_its_backlog(fleet: Fleet, console: Page) -> None:
@@ -163,5 +163,5 @@ def test_a_partition_stays_in_the_lag_and_backlog_history(fleet: Fleet, console:
     for chart in history.get_by_role("img").all():
         expect(chart.locator("rect", has_text=re.compile("UTC: [1-9]")).last).to_be_visible()
     history.get_by_text("All values").click()
-    expect_shown(history.get_by_role("table"), r" [23]m [1-9]")
+    expect_visible_text(history.get_by_role("table"), r" [23]m [1-9]")
     assert_accessible(console)

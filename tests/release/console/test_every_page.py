@@ -16,8 +16,8 @@ from playwright.sync_api import Browser, ViewportSize, expect
 
 from souverix.client import Client
 from souverix.v1 import audit_pb2
-from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 from tests.release.console.crawl import Document, crawl, samples
 from tests.release.console.figures import MESSAGES, Figures, agrees
 from tools.lab.browser import PHONE, WIDE
@@ -68,18 +68,18 @@ Crawled = Callable[[str], list[Document]]
 
 
 @pytest.fixture(scope="module")
-def crawled(stage: Stage) -> Crawled:
+def crawled_pages(stage: SampleFederation) -> Crawled:
     """Returns the pages of a visit, and reads them only once."""
     return cache(lambda name: list(crawl(stage.http(*VISITS[name][:2]))))
 
 
 @pytest.fixture(scope="module", params=VISITS)
-def visit(request: pytest.FixtureRequest, stage: Stage, crawled: Crawled) -> Iterator[Visit]:
+def visit(request: pytest.FixtureRequest, stage: SampleFederation, crawled_pages: Crawled) -> Iterator[Visit]:
     user, at, is_cut = VISITS[request.param]
     if is_cut:
         stage.cut(HARBOUR)
     http = stage.http(user, at)
-    pages = crawled(request.param)
+    pages = crawled_pages(request.param)
     refused = audit_pb2.ListAuditEntriesRequest(
         domain=at, include_subtree=True, principal=f"user:{user}", outcome=audit_pb2.AUDIT_OUTCOME_DENIED
     )
@@ -152,10 +152,10 @@ def _read_again(http: httpx.Client, address: str) -> Document:
     return page
 
 
-def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawled) -> None:
+def test_every_page_is_accessible(browser: Browser, stage: SampleFederation, crawled_pages: Crawled) -> None:
     problems = []
-    for user, addresses in ((ADMIN, samples(crawled("fleet"))), (MINE_ADMIN, ["/"])):
-        with opened(browser, stage.console(user)) as page:
+    for user, addresses in ((ADMIN, samples(crawled_pages("fleet"))), (MINE_ADMIN, ["/"])):
+        with open_console_page(browser, stage.console(user)) as page:
             # A hidden page does not update itself, so it stays the same while it is checked.
             page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")
             page.add_init_script(AXE_SCRIPT)
@@ -168,14 +168,16 @@ def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawl
     assert not problems, "\n".join(problems)
 
 
-def test_pages_are_readable_without_javascript(browser: Browser, stage: Stage, crawled: Crawled) -> None:
-    with opened(browser, stage.console(), scripts=False) as page:
-        for address in samples(crawled("fleet")):
+def test_pages_are_readable_without_javascript(
+    browser: Browser, stage: SampleFederation, crawled_pages: Crawled
+) -> None:
+    with open_console_page(browser, stage.console(), scripts=False) as page:
+        for address in samples(crawled_pages("fleet")):
             page.goto(address)
             expect(page.get_by_role("heading", level=1)).to_be_visible()
 
 
-def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: Stage) -> None:
+def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: SampleFederation) -> None:
     # The field has whole minutes, and nothing is known of a time before the log began.
     http = stage.http(HARBOUR_ADMIN)
     wait_until(
@@ -183,7 +185,7 @@ def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: 
         "a minute that began after the federation",
         2 * DEADLINE_S,
     )
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         page.get_by_role("button", name="View past state").click()
         field = page.get_by_label("View state as of")
         field.focus()

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
-from tests.release.console.in_process import assert_accessible, expect_shown, open_console
+from tests.release.console.in_process import assert_accessible, expect_visible_text, open_console
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -28,7 +28,7 @@ def test_nodes_are_counted_by_phase(fleet: Fleet, console: Page) -> None:
     console.get_by_label("Counts").get_by_role("link", name="phase").click()
 
     counts = console.locator("section", has_text="Nodes by phase")
-    expect_shown(counts, r"active 2\b", r"quarantined 1\b")
+    expect_visible_text(counts, r"active 2\b", r"quarantined 1\b")
     assert_accessible(console)
     counts.get_by_role("link", name="quarantined").click()
     expect(console.get_by_role("rowheader")).to_have_text(["n2"])
@@ -56,13 +56,13 @@ def test_bulk_actions_respect_permissions_and_lifecycle_constraints(browser: Bro
         page.goto(NODES)
         page.get_by_text("Actions for all matching nodes").click()
         expect(page.get_by_role("button", name="Quarantine", exact=True)).to_be_disabled()
-        expect_shown(page.get_by_role("main"), "requires the operator role")
+        expect_visible_text(page.get_by_role("main"), "requires the operator role")
 
     with open_console(browser, fleet) as page:
         page.goto(f"{NODES}?filter=tags:outdoor")
         page.get_by_text("Actions for all matching nodes").click()
         page.get_by_role("link", name="Quarantine", exact=True).click()
-        expect_shown(
+        expect_visible_text(
             page.locator(".effect"),
             "Preview 1 node",
             "Not possible for 1 resource: quarantine is not allowed from quarantined",
@@ -70,7 +70,7 @@ def test_bulk_actions_respect_permissions_and_lifecycle_constraints(browser: Bro
         assert_accessible(page)
         page.get_by_label("Reason").fill("storm damage")
         page.get_by_role("button", name="Quarantine").click()
-        expect_shown(page.locator(".effect"), "1 node changed")
+        expect_visible_text(page.locator(".effect"), "1 node changed")
     assert fleet.root.node_ids("phase = QUARANTINED") == ["n1", "n2"]
 
 
@@ -82,7 +82,7 @@ def test_a_forced_transfer_shows_the_competing_claim(fleet: Fleet, console: Page
 
     console.goto("/?selected=domains/zone")
     selection = console.get_by_label("Selection")
-    expect_shown(selection, r"global-control \(forced transfer\) is the master-of-record for zone")
+    expect_visible_text(selection, r"global-control \(forced transfer\) is the master-of-record for zone")
     claim = selection.get_by_text("zone-control may be acting as the master-of-record")
     expect(claim).to_be_visible()
     assert_accessible(console)

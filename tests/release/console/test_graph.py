@@ -9,17 +9,17 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 from tools.lab.browser import PHONE, WIDE
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
     """The overview without JavaScript, which none of the graph's controls need."""
-    with opened(browser, stage.console(), scripts=False) as page:
+    with open_console_page(browser, stage.console(), scripts=False) as page:
         page.set_viewport_size(WIDE)
         yield page
 
@@ -100,8 +100,8 @@ def test_a_relay_shows_its_failure_impact_and_relationships(page: Page) -> None:
     expect(page.get_by_label("Selection")).to_contain_text("Signalling")
 
 
-def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console()) as page:
+def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console()) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/?colour=rollout&outline=policy&selected=domains/{MINE}")
         for size in (WIDE, PHONE):

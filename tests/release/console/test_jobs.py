@@ -27,9 +27,9 @@ from tests.process.console.stage import (
     REGION,
     REGION_ADMIN,
     TOP,
-    Stage,
+    SampleFederation,
 )
-from tests.process.console.windows import opened
+from tests.process.console.windows import open_console_page
 from tests.process.ctl import Ctl
 from tests.support.processes import forked_programs
 from tools.lab.waiting import wait_until
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 class Zone(NamedTuple):
-    stage: Stage
+    stage: SampleFederation
     #: "linked" or "apart". It is in the names of what a test creates.
     link: str
 
@@ -84,16 +84,16 @@ class Job:
 
 
 @pytest.fixture(scope="module", params=["linked", "apart"])
-def zone(request: pytest.FixtureRequest, stage: Stage) -> Zone:
+def zone(request: pytest.FixtureRequest, stage: SampleFederation) -> Zone:
     if request.param == "apart":
         stage.cut(HARBOUR)
     return Zone(stage, request.param)
 
 
 @pytest.fixture(scope="module")
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
     """One window for all jobs, because a new one takes longer than a job."""
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         yield page
 
 
@@ -282,7 +282,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
         return zone.stage.run(f"get domain {HARBOUR}", REGION)["domain"]["authority"]["record"]
 
     def hand_over(receiver: str) -> None:
-        with opened(browser, zone.stage.console(REGION_ADMIN)) as page:
+        with open_console_page(browser, zone.stage.console(REGION_ADMIN)) as page:
             job = Job(page)
             job.click(HARBOUR, f"Transfer to {receiver}")
             job.sees(receiver)
@@ -302,7 +302,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
 
 
 @pytest.fixture(scope="module")
-def bound_site(stage: Stage) -> Stage:
+def bound_site(stage: SampleFederation) -> SampleFederation:
     """The mine is cut off, and may neither change policies nor set versions alone."""
     stage.heal(MINE)
     stage.run(f"set authority {MINE} --autonomy isolated --reason unstaffed", REGION)
@@ -319,9 +319,9 @@ def bound_site(stage: Stage) -> Stage:
     ],
 )
 def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
-    browser: Browser, bound_site: Stage, entry: str, button: str, field: str, limit: str
+    browser: Browser, bound_site: SampleFederation, entry: str, button: str, field: str, limit: str
 ) -> None:
-    with opened(browser, bound_site.console(MINE_ADMIN)) as page:
+    with open_console_page(browser, bound_site.console(MINE_ADMIN)) as page:
         job = Job(page)
         job.sees(f"{MINE} is disconnected from {REGION}", f"may not {limit}", "may not set versions")
         job.open(entry)

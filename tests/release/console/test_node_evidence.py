@@ -14,7 +14,7 @@ from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 from tests.fleet.failed_update import REASON, add_node_with_failed_update
 from tests.fleet.fleet import Fleet
 from tests.fleet.sites import Sites
-from tests.release.console.in_process import assert_accessible, expect_shown
+from tests.release.console.in_process import assert_accessible, expect_visible_text
 from tools.demo.appliances import FIRMWARE_VERSION, MODEL, ApplianceHost
 from tools.demo.releases import COMPONENT, GOOD_VERSION, Signers
 
@@ -55,9 +55,9 @@ def test_a_rollback_shows_its_reason(fleet: Fleet, console: Page) -> None:
 
     console.goto("/nodes/n1?kind=rollback")
     notice = console.locator("#summary .failed-update")
-    expect_shown(notice, "till from 1.0 to 2.0 was rolled back", f"Reason: {REASON}")
+    expect_visible_text(notice, "till from 1.0 to 2.0 was rolled back", f"Reason: {REASON}")
     expect(notice).to_be_in_viewport(ratio=1)
-    expect_shown(console.locator("#timeline li"), f"rolled back {REASON}")
+    expect_visible_text(console.locator("#timeline li"), f"rolled back {REASON}")
     assert_accessible(console)
 
 
@@ -70,7 +70,7 @@ def test_a_failed_node_shows_its_last_known_good_version(
     fleet.advance(seconds=180)
 
     console.goto("/nodes/n1")
-    expect_shown(console.locator("#desired-state"), r"sip 2.0 Last known good sip 1.0, \dm ago")
+    expect_visible_text(console.locator("#desired-state"), r"sip 2.0 Last known good sip 1.0, \dm ago")
     assert_accessible(console)
 
 
@@ -82,7 +82,7 @@ def test_an_autonomous_action_is_listed_as_an_observation(fleet: Fleet, console:
     console.goto("/nodes/n1")
     console.get_by_label("Event kind").get_by_role("link", name="Observations").click()
     expect(console.locator("#timeline .kind", has_not_text="observation")).to_have_count(0)
-    expect_shown(console.locator("#timeline li").first, "observation", "autonomous action")
+    expect_visible_text(console.locator("#timeline li").first, "observation", "autonomous action")
 
 
 def test_hardware_shows_its_origin_and_a_changed_serial_number(fleet: Fleet, console: Page) -> None:
@@ -90,7 +90,7 @@ def test_hardware_shows_its_origin_and_a_changed_serial_number(fleet: Fleet, con
     serial, record.serial = record.serial, "SX-DELIVERED"
     add_appliance(fleet, record)
 
-    expect_shown(
+    expect_visible_text(
         open_custody_link(console, "Hardware origin", "failed"),
         f"serial mismatch: {serial}, expected SX-DELIVERED",
         f"Reported as Example Systems {MODEL}, serial {serial}",
@@ -106,7 +106,7 @@ def test_firmware_shows_its_signature_chain(fleet: Fleet, console: Page, signers
     )
     add_appliance(fleet, APPLIANCE.delivery_record())
 
-    expect_shown(
+    expect_visible_text(
         open_custody_link(console, "Firmware", "reported"),
         f"version {FIRMWARE_VERSION} has a verified signature",
         r"Certificate CN=Example Systems Firmware Signing, issued by (CN=.+) Certificate \1, issued by \1",
@@ -128,13 +128,13 @@ def test_an_image_shows_its_signer_provenance_and_sbom(
     with patch.object(Components, "describe", lambda _, report: report.components.append(image)):
         fleet.add_node("n1")
 
-    expect_shown(
+    expect_visible_text(
         open_custody_link(console, "Software signatures", "verified"),
         f"Component {COMPONENT} {GOOD_VERSION}, {kind.replace('-', ' ')}",
         "Signature verified, signed by build-system, provenance by build-system",
     )
     assert_accessible(console)
-    expect_shown(open_custody_link(console, "SBOM", "reported"), f"For {COMPONENT} [0-9a-f]{{12}}")
+    expect_visible_text(open_custody_link(console, "SBOM", "reported"), f"For {COMPONENT} [0-9a-f]{{12}}")
 
 
 def test_a_changed_file_fails_the_attestation(fleet: Fleet, console: Page) -> None:
@@ -143,9 +143,11 @@ def test_a_changed_file_fails_the_attestation(fleet: Fleet, console: Page) -> No
     fleet.add_node("n1", settings={"measured_files": [str(measured)]})
     fleet.root.ctl("set attestation-policy global --pin files")
     fleet.advance(seconds=10)
-    expect_shown(open_custody_link(console, "Attestation", "reported"), "the measurements match")
-    expect_shown(console.locator("#timeline"), "attestation measurements match")
+    expect_visible_text(open_custody_link(console, "Attestation", "reported"), "the measurements match")
+    expect_visible_text(console.locator("#timeline"), "attestation measurements match")
 
     measured.write_text("mode = open\n")
     fleet.root.ctl("create attestation n1 --wait", code=ExitCode.FAILED)
-    expect_shown(open_custody_link(console, "Attestation", "failed"), "measurements differ", "Failed registers files")
+    expect_visible_text(
+        open_custody_link(console, "Attestation", "failed"), "measurements differ", "Failed registers files"
+    )

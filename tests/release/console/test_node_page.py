@@ -8,16 +8,26 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect
 
-from tests.process.console.stage import ADMIN, BUOY, GATEWAY, HARBOUR, HARBOUR_ADMIN, NODE, REGION, SICK, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import (
+    ADMIN,
+    BUOY,
+    GATEWAY,
+    HARBOUR,
+    HARBOUR_ADMIN,
+    NODE,
+    REGION,
+    SICK,
+    SampleFederation,
+)
+from tests.process.console.windows import BARRIERS, open_console_page
 from tools.lab.browser import PHONE, WIDE
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as window:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as window:
         window.set_viewport_size(WIDE)
         yield window
 
@@ -42,8 +52,8 @@ def test_timeline_merges_all_kinds(page: Page) -> None:
         expect(page.locator("#timeline").get_by_role("img", name=bar)).to_be_visible()
 
 
-def test_timeline_filter_is_in_the_url_and_needs_no_scripts(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console(HARBOUR_ADMIN), scripts=False) as page:
+def test_timeline_filter_is_in_the_url_and_needs_no_scripts(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN), scripts=False) as page:
         page.goto(f"/nodes/{SICK}?span=day")
         page.get_by_label("Event kind").get_by_role("link", name="Lifecycle").press("Enter")
 

@@ -14,7 +14,7 @@ from souverix.console.display import enum_label
 from souverix.console.lists import PAGE_SIZE
 from souverix.console.pages.attention import next_step_link
 from souverix.v1 import attention_pb2, audit_pb2, command_pb2, conflict_pb2, node_pb2
-from tests.process.console.consoles import text_of
+from tests.process.console.consoles import visible_text
 from tests.process.console.stage import (
     ADMIN,
     BUOY,
@@ -30,7 +30,7 @@ from tests.process.console.stage import (
     SICK,
     TOP,
     VIEWER,
-    Stage,
+    SampleFederation,
 )
 from tools.lab.waiting import wait_until
 
@@ -45,7 +45,7 @@ HERE = f"/domains/{HARBOUR}"
 
 
 @pytest.mark.parametrize("user", [ADMIN, MINE_ADMIN])
-def test_disconnected_site_opens_on_its_own_domain(stage: Stage, user: str) -> None:
+def test_disconnected_site_opens_on_its_own_domain(stage: SampleFederation, user: str) -> None:
     page = stage.person(user, MINE).read("/")
     assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
     assert f"{MINE} is disconnected from {REGION}" in page
@@ -53,16 +53,16 @@ def test_disconnected_site_opens_on_its_own_domain(stage: Stage, user: str) -> N
     assert f"Link to {MINE}" not in stage.http(user, MINE).get("/").text
 
 
-def test_site_indicates_that_its_fleet_view_is_partial(stage: Stage) -> None:
+def test_site_indicates_that_its_fleet_view_is_partial(stage: SampleFederation) -> None:
     assert "these numbers are incomplete" in stage.person(ADMIN, MINE).read(f"/domains/{TOP}")
 
 
-def test_partitioned_nodes_are_healthy_only_where_they_are_reachable(stage: Stage) -> None:
+def test_partitioned_nodes_are_healthy_only_where_they_are_reachable(stage: SampleFederation) -> None:
     assert "healthy 0 " in stage.person().read(f"/domains/{MINE}")
     assert "healthy 0 " not in stage.person(MINE_ADMIN).read("/")
 
 
-def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: Stage) -> None:
+def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: SampleFederation) -> None:
     page = stage.person(HARBOUR_ADMIN, REGION).read("/")
     assert "has yet to send to this controller are not included" in page
     assert "in sync" not in page
@@ -72,14 +72,14 @@ def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: S
 
 
 @pytest.mark.parametrize("at", [TOP, REGION, HARBOUR])
-def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(stage: Stage, at: str) -> None:
+def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(stage: SampleFederation, at: str) -> None:
     text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}?selected=nodes/{RELAY}")
     assert re.search(rf"Control would be lost for 1 node \w+ behind {RELAY}", text)
     assert "Traffic that leaves your domain is hidden" in text
     assert MINE not in text
 
 
-def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: Stage) -> None:
+def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: SampleFederation) -> None:
     above, site = (stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}") for at in (TOP, MINE))
     assert re.search(r"disconnected lag \d", above)
     assert re.search(r"disconnected lag \d", site)
@@ -88,7 +88,7 @@ def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: Stage
     assert f"only part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}")
 
 
-def test_the_command_line_shows_the_same_groups(stage: Stage) -> None:
+def test_the_command_line_shows_the_same_groups(stage: SampleFederation) -> None:
     shown = stage.ctl(HARBOUR_ADMIN, TOP)("get", "graph", HARBOUR, "--grouped").out
     assert re.search(rf"groups/{HARBOUR}/{RELAY}/\S*  GROUP  1 node\s", shown)
 
@@ -100,13 +100,13 @@ def nodes_on(page: str) -> list[str]:
     return re.findall(r'<th scope="row"><a href="/nodes/([^"]*)"', page)
 
 
-def test_the_worst_nodes_come_first(stage: Stage) -> None:
+def test_the_worst_nodes_come_first(stage: SampleFederation) -> None:
     shown = nodes_on(stage.http(HARBOUR_ADMIN).get(NODES).text)
     assert shown.index(BUOY) < shown.index(SICK) < shown.index(NODE) < shown.index(RELAY)
 
 
 @pytest.mark.parametrize("node", [BUOY, f"{MINE}-n1"])
-def test_data_from_an_unreachable_node_shows_its_age(stage: Stage, node: str) -> None:
+def test_data_from_an_unreachable_node_shows_its_age(stage: SampleFederation, node: str) -> None:
     for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
         shown = stage.person(ADMIN).read(page)
         assert re.search(r"was (ok|degraded) [<\d ]+m ago", shown)
@@ -114,18 +114,18 @@ def test_data_from_an_unreachable_node_shows_its_age(stage: Stage, node: str) ->
         assert not re.search(r"(?<!was) (ok|in spec) (?!\(report)", shown)
 
 
-def test_node_card_shows_only_rollouts_that_select_the_node(stage: Stage) -> None:
+def test_node_card_shows_only_rollouts_that_select_the_node(stage: SampleFederation) -> None:
     person = stage.person(HARBOUR_ADMIN)
     assert f"of {REGION}/codecs has not been rolled out" in person.read(f"/nodes/{NODE}")
     assert not re.search("selects this node|codecs", person.read(f"/nodes/{RELAY}"))
 
 
-def test_the_history_of_a_node_goes_back_to_its_registration(stage: Stage) -> None:
+def test_the_history_of_a_node_goes_back_to_its_registration(stage: SampleFederation) -> None:
     shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{SICK}/history")
     assert shown.index("quarantined: its disk") < shown.index("node registered")
 
 
-def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> None:
+def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: SampleFederation) -> None:
     shown = stage.person(HARBOUR_ADMIN).read(f"/nodes/{CRANE}")
     for fact in ("Labels site=quay", "Tags outdoor", f"Relay {RELAY}", "contact < 1m ago", "Memory"):
         assert fact in shown
@@ -142,18 +142,18 @@ def test_the_card_has_labels_tags_relay_contact_and_hardware(stage: Stage) -> No
         ("OpenSSL", f"/domains/{HARBOUR}/software?purl=OpenSSL"),
     ],
 )
-def test_search_ignores_case(stage: Stage, text: str, link: str) -> None:
+def test_search_ignores_case(stage: SampleFederation, text: str, link: str) -> None:
     assert f'{link}"' in stage.http(HARBOUR_ADMIN).get("/find", params={"q": text}).text
 
 
 @pytest.mark.parametrize("text", ["mine", '" OR id:* OR id="', "\\"])
-def test_search_excludes_other_zones_and_does_not_accept_filters(stage: Stage, text: str) -> None:
+def test_search_excludes_other_zones_and_does_not_accept_filters(stage: SampleFederation, text: str) -> None:
     page = stage.http(HARBOUR_ADMIN, TOP).get("/find", params={"q": text})
-    assert "No results found" in text_of(page)
+    assert "No results found" in visible_text(page)
 
 
 @pytest.mark.parametrize("page", ["nodes?filter=a b", "software?purl=a b"])
-def test_invalid_query_is_preserved_in_the_form(stage: Stage, page: str) -> None:
+def test_invalid_query_is_preserved_in_the_form(stage: SampleFederation, page: str) -> None:
     shown = stage.http(HARBOUR_ADMIN).get(f"/domains/{HARBOUR}/{page}").text
     assert 'value="a b"' in shown
     assert 'class="error' in shown
@@ -172,7 +172,7 @@ def rows_of(export: httpx.Response) -> list[dict[str, str]]:
     return list(csv.DictReader(export.text.splitlines(keepends=True)))
 
 
-def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: Stage) -> None:
+def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: SampleFederation) -> None:
     call = stage.client(HARBOUR_ADMIN).call
     resources = {
         "command unsuccessful": call(command_pb2.ListCommandsRequest(domain=HARBOUR)).commands[0].name,
@@ -201,7 +201,7 @@ def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: St
         assert "/do/" in address or ' aria-invalid="true"' not in page.text, address
 
 
-def test_audit_log_pages_and_export_include_every_entry(stage: Stage) -> None:
+def test_audit_log_pages_and_export_include_every_entry(stage: SampleFederation) -> None:
     browser = stage.http(ADMIN)
     request = audit_pb2.ListAuditEntriesRequest(outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED)
     entries = stage.client().fetch_all(request).entries
@@ -216,24 +216,24 @@ def test_audit_log_pages_and_export_include_every_entry(stage: Stage) -> None:
     assert times == sorted(times, reverse=True)
 
 
-def test_audit_entry_shows_old_value_new_value_and_reason(stage: Stage) -> None:
+def test_audit_entry_shows_old_value_new_value_and_reason(stage: SampleFederation) -> None:
     text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?resource={SICK}&who={ADMIN}")
     assert "phase active → quarantined" in text
     assert "its disk reports errors" in text
 
 
-def test_audit_action_is_searchable_by_its_display_text(stage: Stage) -> None:
+def test_audit_action_is_searchable_by_its_display_text(stage: SampleFederation) -> None:
     text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?action=node key pinned&resource={SICK}")
     assert f"node key pinned node {SICK}" in text
 
 
-def test_invalid_audit_filter_is_preserved_in_its_field(stage: Stage) -> None:
+def test_invalid_audit_filter_is_preserved_in_its_field(stage: SampleFederation) -> None:
     page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/audit?resource=nobody")
     assert re.search(r'value="nobody"[^>]*aria-invalid', page.text)
     assert "Resource not found" in page.text
 
 
-def test_conflict_confirmation_shows_the_kept_and_discarded_values(stage: Stage) -> None:
+def test_conflict_confirmation_shows_the_kept_and_discarded_values(stage: SampleFederation) -> None:
     browser = stage.http(HARBOUR_ADMIN)
     page = browser.get(f"{HERE}/conflicts")
     assert f"{HARBOUR}-control won because it was written later" in page.text
@@ -243,11 +243,11 @@ def test_conflict_confirmation_shows_the_kept_and_discarded_values(stage: Stage)
     ):
         asked = browser.get(links(page, f"{button} this value")[-1])
         assert set(re.findall("<mark>(.*?)<", asked.text)) == {"11", "36", "17"}
-        assert fates in text_of(asked)
+        assert fates in visible_text(asked)
 
 
 @pytest.mark.parametrize("page", ["audit", "outages", "attention", "conflicts"])
-def test_viewer_sees_which_features_need_more_permissions(stage: Stage, page: str) -> None:
+def test_viewer_sees_which_features_need_more_permissions(stage: SampleFederation, page: str) -> None:
     assert "you need the" in stage.person(VIEWER).read(f"{HERE}/{page}")
 
 
@@ -268,7 +268,7 @@ def test_viewer_sees_which_features_need_more_permissions(stage: Stage, page: st
         f"commands?node={NODE}",
     ],
 )
-def test_list_total_matches_the_exported_row_count(stage: Stage, page: str) -> None:
+def test_list_total_matches_the_exported_row_count(stage: SampleFederation, page: str) -> None:
     browser = stage.http(HARBOUR_ADMIN)
 
     def agree() -> bool:
@@ -285,7 +285,7 @@ def test_list_total_matches_the_exported_row_count(stage: Stage, page: str) -> N
 # These change the federation, so they come last.
 
 
-def test_disconnected_site_shows_its_autonomous_decisions(stage: Stage) -> None:
+def test_disconnected_site_shows_its_autonomous_decisions(stage: SampleFederation) -> None:
     stage.run(f"create policy {MINE}/alone --node-tag none --config app:a=b --reason storm", MINE)
     stage.run(f"delete policy {MINE}/alone --yes", MINE)
     text = stage.person(MINE_ADMIN).read(f"/domains/{MINE}/outages")
@@ -293,7 +293,7 @@ def test_disconnected_site_shows_its_autonomous_decisions(stage: Stage) -> None:
     assert re.search("create policy alone .* storm", text)
 
 
-def test_nodes_running_a_package_are_listed_separately_from_unknown_nodes(stage: Stage) -> None:
+def test_nodes_running_a_package_are_listed_separately_from_unknown_nodes(stage: SampleFederation) -> None:
     page, http = f"/domains/{HARBOUR}/software?purl=openssl", stage.http(HARBOUR_ADMIN)
     stage.run(f"create node boxed --domain {HARBOUR}", HARBOUR)
     wait_until(lambda: "boxed" in http.get(f"{page}&show=unknown").text, "the new node")
@@ -303,7 +303,7 @@ def test_nodes_running_a_package_are_listed_separately_from_unknown_nodes(stage:
     assert "boxed" in unknown - running
 
 
-def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> None:
+def test_the_next_page_and_the_export_keep_filter_and_order(stage: SampleFederation) -> None:
     client, http = stage.client(HARBOUR_ADMIN), stage.http(HARBOUR_ADMIN)
     ids = [f"spare-{number:02}" for number in range(51, 0, -1)] + ["spare"]
     spec = node_pb2.NodeSpec(labels={"shelf": "Évora"})
@@ -312,7 +312,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> Non
     try:
         # A list does not wait long for new nodes.
         wait_until(lambda: stage.count('search:"éVO"', HARBOUR) == len(ids), "the new nodes")
-        assert "this exact name: spare" in text_of(http.get("/find?q=Spare"))
+        assert "this exact name: spare" in visible_text(http.get("/find?q=Spare"))
         first = http.get(NODES, params={"filter": 'search:"éVO"', "order": "id desc"}).text
         second, export = (
             http.get(NODES + html.unescape(re.findall(f'href="([^"]*)">{link}', first)[0])).text
@@ -325,7 +325,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> Non
     assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
 
 
-def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: Stage) -> None:
+def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: SampleFederation) -> None:
     for zone in ("east", "west"):
         stage.run(f"create domain {zone} --parent {TOP}")
         stage.run(f"create role-binding {zone}/tom --role viewer --member user:tom")
@@ -338,17 +338,17 @@ def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: S
     assert f'href="/domains/{TOP}' not in page
 
 
-def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> None:
+def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: SampleFederation) -> None:
     http, page = stage.http(HARBOUR_ADMIN), f"/domains/{HARBOUR}/vulnerabilities"
     for address in (page, f"{page}?node={NODE}", f"/find?q={FLAW}"):
         assert f'{page}/{FLAW}"' in http.get(address).text
-    assert "no feed for Debian" in text_of(http.get(page))
+    assert "no feed for Debian" in visible_text(http.get(page))
     assert NODE in nodes_on(http.get(f"/domains/{HARBOUR}/software?purl={FLAW.lower()}").text)
-    assert "not found in the controller's advisory feeds" in text_of(http.get(f"{page}/CVE-2099-9"))
+    assert "not found in the controller's advisory feeds" in visible_text(http.get(f"{page}/CVE-2099-9"))
 
     why = f"--vulnerability {FLAW} --duration 1d --reason 'no port is open'"
     stage.run(f"create exemption {HARBOUR}/closed {why}", HARBOUR)
-    usual, whole, one = (text_of(http.get(page + each)) for each in ("", "?show=all", f"/{FLAW}"))
+    usual, whole, one = (visible_text(http.get(page + each)) for each in ("", "?show=all", f"/{FLAW}"))
     told = stage.ctl(HARBOUR_ADMIN)("get", "vulnerabilities", "--suppressed").out
     stage.run(f"delete exemption {HARBOUR}/closed", HARBOUR)
     assert "1 suppressed" in usual
@@ -358,14 +358,14 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> 
     assert "no port is open" in told
 
 
-def test_trust_chain_without_a_tpm_is_not_shown_as_hardware_backed(stage: Stage) -> None:
+def test_trust_chain_without_a_tpm_is_not_shown_as_hardware_backed(stage: SampleFederation) -> None:
     http = stage.http(HARBOUR_ADMIN)
-    text = text_of(http.get(f"/nodes/{NODE}")).lower()
+    text = visible_text(http.get(f"/nodes/{NODE}")).lower()
     assert "self-reported" in text
     assert "unverified" in text
     assert "hardware-verified" not in text
 
 
-def test_a_conflicted_policy_links_to_its_conflict(stage: Stage) -> None:
+def test_a_conflicted_policy_links_to_its_conflict(stage: SampleFederation) -> None:
     page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/policies").text
     assert f'href="{HERE}/conflicts"><span class="badge bad">in conflict' in page

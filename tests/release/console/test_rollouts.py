@@ -6,8 +6,8 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Page, expect
 
-from tests.process.console.stage import HARBOUR, HARBOUR_ADMIN, MINE, REGION, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import HARBOUR, HARBOUR_ADMIN, MINE, REGION, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 from tests.release.console.crawl import Document
 from tests.release.console.figures import Figures, agrees
 from tools.lab.browser import PHONE, WIDE
@@ -22,9 +22,9 @@ def check_accessibility(page: Page) -> None:
         assert not page.evaluate(BARRIERS)
 
 
-def test_waves_are_shown_by_domain(browser: Browser, stage: Stage) -> None:
+def test_waves_are_shown_by_domain(browser: Browser, stage: SampleFederation) -> None:
     url = f"/domains/{REGION}/rollouts/codecs"
-    with opened(browser, stage.console()) as page:
+    with open_console_page(browser, stage.console()) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(url)
         check_accessibility(page)
@@ -37,16 +37,16 @@ def test_waves_are_shown_by_domain(browser: Browser, stage: Stage) -> None:
         assert not key.startswith("rollout") or agrees(text, figures.expected(key)), key
 
 
-def test_a_failed_rollout_is_not_safe_to_advance(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+def test_a_failed_rollout_is_not_safe_to_advance(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/domains/{HARBOUR}/jobs/recalibrate")
         check_accessibility(page)
         expect(page.locator(".verdict")).to_contain_text("Not safe to advance Why 1 node failed")
 
 
-def test_the_editor_leads_from_an_error_to_the_plan(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+def test_the_editor_leads_from_an_error_to_the_plan(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/do/create-policy?domain={HARBOUR}")
         editor, preview = (page.get_by_label("Policy YAML"), page.get_by_role("button", name="Preview"))

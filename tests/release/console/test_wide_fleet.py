@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from tests.fleet.fleet import Fleet
 from tests.fleet.wide import add_regions
 from tests.process.console.windows import BARRIERS
-from tests.release.console.in_process import assert_accessible, expect_shown, run_fleet
+from tests.release.console.in_process import assert_accessible, expect_visible_text, run_fleet
 from tools.lab.browser import PHONE
 
 pytestmark = pytest.mark.timeout(600)
@@ -35,10 +35,10 @@ def test_healthy_zones_are_grouped_and_exceptions_are_shown(console: Page) -> No
         expect(card(console, f"domains/region-{number}")).to_be_visible()
 
     console.goto("/domains/region-0?colour=health")
-    expect_shown(card(console, HEALTHY_ZONES), "94 domains", "healthy")
+    expect_visible_text(card(console, HEALTHY_ZONES), "94 domains", "healthy")
     expect(card(console, "domains/z0000")).to_have_count(0)
     for zone in ("z0003", "z0053"):
-        expect_shown(card(console, f"domains/{zone}"), "autonomous unreachable for")
+        expect_visible_text(card(console, f"domains/{zone}"), "autonomous unreachable for")
     for zone in ("z0005", "z0055"):
         expect(card(console, f"domains/{zone}").get_by_title("failed")).to_be_visible()
 
@@ -46,9 +46,9 @@ def test_healthy_zones_are_grouped_and_exceptions_are_shown(console: Page) -> No
 def test_each_domain_shows_its_node_count_and_drift(console: Page) -> None:
     console.goto("/domains/region-0?colour=drift")
     for domain, nodes, drifting in (("region-0", "100 nodes", "2"), ("z0007", "1 node", "1")):
-        expect_shown(card(console, f"domains/{domain}"), nodes)
+        expect_visible_text(card(console, f"domains/{domain}"), nodes)
         expect(card(console, f"domains/{domain}").get_by_title("drifting")).to_have_text(f"{drifting} drifting")
-    expect_shown(console.locator(".heat-map"), r"z0007 1 100\s*%")
+    expect_visible_text(console.locator(".heat-map"), r"z0007 1 100\s*%")
 
 
 def tab_to(page: Page, link_id: str) -> None:
@@ -67,7 +67,7 @@ def test_the_keyboard_leads_from_the_overview_to_a_grouped_zone(console: Page) -
             console.keyboard.press("Enter")
         expect(console.locator(":focus")).to_have_id(link_id)
         expect(console.locator(":focus")).to_be_in_viewport()
-    expect_shown(console.get_by_label("Selection"), "z0900-control is the master-of-record")
+    expect_visible_text(console.get_by_label("Selection"), "z0900-control is the master-of-record")
 
 
 def test_pages_are_accessible_and_need_no_sideways_scrolling(console: Page) -> None:

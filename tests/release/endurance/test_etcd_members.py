@@ -21,11 +21,11 @@ from grpc_status import rpc_status
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.internal.v1 import event_pb2
-from tests.process.etcd_logs import NONCE, read_all, use_up_quota
+from tests.process.etcd_logs import NONCE, exhaust_quota, read_all
 from tests.process.policy_load import PolicyLoad, all_policies
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
-from tools.lab.clients import STEADY_LEASE_TTL_S, reason_of
+from tools.lab.clients import STEADY_LEASE_TTL_S, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -147,7 +147,7 @@ def wait_for_writes(load: PolicyLoad) -> None:
 def check_refusals(load: PolicyLoad) -> None:
     """Each error that a caller got names its reason, says what to do, and when."""
     for error in load.refusals:
-        assert reason_of(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
+        assert error_reason(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
         status = rpc_status.from_call(error)  # type: ignore[arg-type]
         assert status is not None
         assert any(word in status.message for word in ("retry", "repeat", "another replica")), error
@@ -230,7 +230,7 @@ def test_writes_fail_without_quorum_and_resume_when_it_returns(cluster: Cluster,
 
 def test_writes_resume_when_all_members_have_free_space(cluster: Cluster, load: PolicyLoad) -> None:
     # The alarm of one member stops writes at all of them.
-    revision = max(asyncio.run(use_up_quota(each.endpoint)) for each in cluster.members)
+    revision = max(asyncio.run(exhaust_quota(each.endpoint)) for each in cluster.members)
     wait_until(lambda: load.refusals, "an error for the caller")
     cluster.etcdctl("compact", "--physical", str(revision))
 

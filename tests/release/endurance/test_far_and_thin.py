@@ -68,7 +68,7 @@ LINES = (Line(4_000, 0.6, LIVE), Line(32_000, 5.0, DELAYED))
 
 
 @dataclass
-class Site:
+class SlowLinkFederation:
     """A federation whose links are all of one kind."""
 
     line: Line
@@ -151,7 +151,7 @@ class Site:
 
 
 @contextmanager
-def running_site(directory: Path, line: Line) -> Iterator[Site]:
+def running_site(directory: Path, line: Line) -> Iterator[SlowLinkFederation]:
     plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, ROOT, log="sqlite")]
     federation = LocalFederation(
         directory,
@@ -164,7 +164,7 @@ def running_site(directory: Path, line: Line) -> Iterator[Site]:
         links = {name: stack.enter_context(LinkProxy(federation.address(domain))) for name, domain in ends.items()}
         federation.parent_addresses[f"{ZONE}-control"] = [links[ZONE].endpoint]
         stack.enter_context(federation).start_all()
-        site = Site(line, federation, links)
+        site = SlowLinkFederation(line, federation, links)
         federation.start_relay(ZONE, RELAY, server=links[RELAY].endpoint)
         site.start_agent(BEHIND_RELAY, federation.relay_address(RELAY))
         site.start_agent(ALONE, links[ALONE].endpoint)
@@ -185,7 +185,7 @@ def side_by_side(*works: Callable[[], object]) -> None:
             future.result()
 
 
-def upload_from_afar(site: Site) -> None:
+def upload_from_afar(site: SlowLinkFederation) -> None:
     path, _ = site.release("from-afar")
     ctl = site.ctl(server=site.links["operator"].endpoint)
     with (
@@ -202,7 +202,7 @@ def upload_from_afar(site: Site) -> None:
     assert ALONE in ctl("get", "nodes").out
 
 
-def send_backlog(site: Site) -> None:
+def send_backlog(site: SlowLinkFederation) -> None:
     """The cut is that of the payload, which crosses the same link meanwhile."""
     names = [f"backlog-{number}" for number in range(site.transfer_bytes // POLICY_BYTES)]
     with (
@@ -222,7 +222,7 @@ def random_text(size_bytes: int) -> str:
     return base64.b64encode(os.urandom(size_bytes)).decode()
 
 
-def update_nodes(site: Site) -> None:
+def update_nodes(site: SlowLinkFederation) -> None:
     ctl, (path, content) = site.ctl(), site.release("gateway")
     ctl("create", "payload", str(path))
     ctl(
@@ -249,7 +249,7 @@ def update_nodes(site: Site) -> None:
         assert installed.read_bytes() == content
 
 
-def configure_node(site: Site, node: str, link: str) -> None:
+def configure_node(site: SlowLinkFederation, node: str, link: str) -> None:
     document = {"noise": random_text(CONFIGURATION_BYTES * 3 // 4)}
     path = site.federation.directory / f"{node}.json"
     path.write_text(json.dumps(document))
@@ -259,7 +259,7 @@ def configure_node(site: Site, node: str, link: str) -> None:
     assert json.loads(stored.read_text()) == document
 
 
-def work_as_a_site(site: Site) -> None:
+def work_as_a_site(site: SlowLinkFederation) -> None:
     modes_before = {node: len(site.past_modes(node)) for node in NODES}
     wait_until(lambda: site.logged(f"agent/{BEHIND_RELAY}", " linked ") == 2, "links", PATIENCE_S)
     side_by_side(partial(send_backlog, site), partial(update_nodes, site))

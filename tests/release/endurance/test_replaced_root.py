@@ -11,7 +11,7 @@ import pytest
 from controller.config.file import load_config
 from controller.pki.key_store import KeyStore, ca_to_pem
 from controller.replica.configured_log import read_membership
-from tests.process.ctl import Ctl, Printed, run_controller
+from tests.process.ctl import Ctl, CtlOutput, run_controller
 from tests.support.processes.softhsm import SoftHsm
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import OPERATOR, DomainPlan
@@ -37,7 +37,7 @@ def lose_root(federation: LocalFederation) -> None:
         federation.host_dir(ROOT, replica).rename(federation.directory / f"stolen-{replica}")
 
 
-def replace_keys(federation: LocalFederation, *options: str, root_key: str = "", code: int = 0) -> Printed:
+def replace_keys(federation: LocalFederation, *options: str, root_key: str = "", code: int = 0) -> CtlOutput:
     offline = federation.directory / "offline"
     return run_controller(
         *("restore", federation.directory / "backup", "--replace-keys"),

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tools.benchmarks.commands import DOMAIN, ping
-from tools.benchmarks.deployment import deployed
+from tools.benchmarks.deployment import create_deployment
 from tools.benchmarks.linked_zone import LinkedZone
 from tools.benchmarks.swarm.driver import Swarm
 from tools.lab.layout import DomainPlan
@@ -20,7 +20,7 @@ NODES = range(10)
 @pytest.mark.skipif(shutil.which("go") is None, reason="the load generator needs Go")
 def test_generated_nodes_connect_replay_reports_and_answer_commands() -> None:
     with (
-        deployed([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
+        create_deployment([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
         Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,
     ):
         deployment.start_all()

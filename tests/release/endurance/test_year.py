@@ -6,14 +6,14 @@ import pytest
 
 from federation.storage.retention import SupersededEventFinder
 from tests.simulation.world import InvariantViolated
-from tests.simulation.year import MONTHS, NODES, play_year
+from tests.simulation.year import MONTHS, NODES, simulate_year
 
 #: The seed of the year that is checked in detail, and those of further years.
 SEED, MANY = 9, range(1, 9)
 
 
 def test_zone_runs_for_a_year() -> None:
-    figures = play_year(SEED)
+    figures = simulate_year(SEED)
     assert figures.restores == 1
     assert figures.crashes == figures.cuts == MONTHS
     assert figures.acknowledged > MONTHS
@@ -22,10 +22,10 @@ def test_zone_runs_for_a_year() -> None:
 
 @pytest.mark.parametrize("seed", MANY)
 def test_invariants_hold_for_other_simulated_years(seed: int) -> None:
-    assert play_year(seed).restores == 1
+    assert simulate_year(seed).restores == 1
 
 
 def test_missing_history_pruning_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SupersededEventFinder, "scan", lambda superseded, commit: None)
     with pytest.raises(InvariantViolated, match="old reports"):
-        play_year(SEED)
+        simulate_year(SEED)

@@ -25,7 +25,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from controller.rpc.calls import REJECTIONS_BURST, REJECTIONS_PER_S
 from souverix.v1 import audit_pb2, command_pb2, node_pb2
 from tests.release.fuzzing.fuzzed_requests import RequestMaker, Vocabulary
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S
@@ -179,7 +179,7 @@ class Fuzz:
 
 def _reason(error: Any) -> str:
     try:
-        return reason_of(error)
+        return error_reason(error)
     except AssertionError:
         return ""
 
@@ -201,7 +201,7 @@ async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], 
             return run.tally
 
 
-def refusals_audited(clients: Clients) -> int:
+def count_audited_denials(clients: Clients) -> int:
     """Audit entries of refused attempts."""
     refused = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
     count, token = 0, ""
@@ -229,7 +229,7 @@ def test_every_method_tolerates_arbitrary_input(federation: LocalFederation, see
         assert controller.process.poll() is None, again
         log = controller.log_path.read_text()
         assert '"level": "error"' not in log, again + log[-4000:]
-        audited = refusals_audited(clients)
+        audited = count_audited_denials(clients)
         # The time ends here, because the controller can refuse a call after its caller has given up.
         assert 0 < audited <= REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)
         clients.create_policy(DOMAIN, "afterwards", "v1")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from federation.rules.keys import KeyRing
-from tests.hostile.attack import SEED, Harmed, attack
+from tests.hostile.attack import SEED, AttackSucceeded, attack
 from tests.hostile.bundles import Bundles, bundles
 from tests.hostile.runs import Runs, runs
 
@@ -26,7 +26,7 @@ def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
 
 def test_skipped_signature_check_is_detected(zones_runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyRing, "is_seal_valid", lambda *_: True)
-    with pytest.raises(Harmed, match="taken for genuine"):
+    with pytest.raises(AttackSucceeded, match="taken for genuine"):
         attack("run", zones_runs, SEED, 300)
 
 
@@ -43,5 +43,5 @@ def test_hostile_bundles_are_harmless_and_a_harmful_one_is_detected(
             return "BUNDLE_MALFORMED"
 
         monkeypatch.setattr(Bundles, "take", take_in)
-        with pytest.raises(Harmed, match="had an effect"):
+        with pytest.raises(AttackSucceeded, match="had an effect"):
             attack("bundle", target, SEED, 150)

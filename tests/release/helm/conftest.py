@@ -10,7 +10,7 @@ import pytest
 
 from tests.conftest import find_program
 from tests.release.helm.cluster import Cluster, write_kubeconfig
-from tests.release.helm.sites import Site
+from tests.release.helm.sites import HelmSite
 from tests.support.processes.api_server import TOKEN, start_api_server
 from tests.support.processes.starter import ProcessStarter
 
@@ -54,7 +54,7 @@ def cluster(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 
 @pytest.fixture
-def site(cluster: Cluster, tmp_path: Path) -> Iterator[Site]:
-    site = Site(cluster, tmp_path)
+def site(cluster: Cluster, tmp_path: Path) -> Iterator[HelmSite]:
+    site = HelmSite(cluster, tmp_path)
     with cluster.run_kubelet(site.name):
         yield site

@@ -18,7 +18,7 @@ from tools.lab.waiting import wait_until
 WITHIN_S = 60
 
 
-class Site:
+class HelmSite:
     """A component with its own API group, and a namespace that does not exist yet."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:

@@ -10,7 +10,7 @@ import json
 import pytest
 
 from souverix.node.helm.objects import Object
-from tests.release.helm.sites import WITHIN_S, Site
+from tests.release.helm.sites import WITHIN_S, HelmSite
 from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.unit.node.updaters.calling import Target, write_config
 from tools.lab.waiting import wait_until
@@ -25,7 +25,7 @@ from tools.lab.waiting import wait_until
         ("Deployment", {"paused": True}, "paused"),
     ],
 )
-def test_version_that_no_pod_runs_is_degraded(site: Site, kind: str, spec: Object, reason: str) -> None:
+def test_version_that_no_pod_runs_is_degraded(site: HelmSite, kind: str, spec: Object, reason: str) -> None:
     """These workloads stay fully available after an upgrade, because they keep their old pods."""
     site.install(site.release("1", workload(kind, "sbc:1")))
     site.wait_for_health()
@@ -36,7 +36,7 @@ def test_version_that_no_pod_runs_is_degraded(site: Site, kind: str, spec: Objec
         site.wait_for_health()
 
 
-def test_partial_partition_is_healthy_with_a_warning(site: Site) -> None:
+def test_partial_partition_is_healthy_with_a_warning(site: HelmSite) -> None:
     strategy = {"rollingUpdate": {"partition": 1}}
     for version in "12":
         site.install(site.release(version, workload("StatefulSet", f"sbc:{version}", updateStrategy=strategy)))
@@ -44,7 +44,7 @@ def test_partial_partition_is_healthy_with_a_warning(site: Site) -> None:
         assert (site.wait_for_health().values["warning"] != "none") == (version == "2")
 
 
-def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> None:
+def test_ready_condition_of_an_earlier_generation_does_not_count(site: HelmSite) -> None:
     """The server keeps a custom resource's conditions when its specification changes."""
     crd = trunk_crd(site.group, "peer")
     site.install(site.release("1", trunk(site.group, peer="a"), crd=crd))
@@ -57,7 +57,7 @@ def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> 
     site.wait_for_health("degraded", "earlier generation")
 
 
-def test_key_that_a_release_drops_from_a_secret_is_removed(site: Site) -> None:
+def test_key_that_a_release_drops_from_a_secret_is_removed(site: HelmSite) -> None:
     """Server-side apply tracks `stringData`, but the server stores `data`, in which a dropped key stays."""
     old = site.install(site.release("1", resource("Secret", "stir", stringData={"old.key": "a", "both": "b"})))
     site.kubectl("patch secret stir --field-manager=operator --patch", '{"data": {"added": "YQ=="}}')
@@ -69,7 +69,7 @@ def test_key_that_a_release_drops_from_a_secret_is_removed(site: Site) -> None:
 
 
 @pytest.mark.parametrize("has_checksum", [False, True])
-def test_config_map_change_warns_until_the_pods_restart(site: Site, has_checksum: bool) -> None:
+def test_config_map_change_warns_until_the_pods_restart(site: HelmSite, has_checksum: bool) -> None:
     """A change to a ConfigMap alone restarts no pod."""
     config_map = resource("ConfigMap", "stir", data={"MODE": "{{ .Values.mode }}"})
     deployment = workload("Deployment", "sbc:1", {"envFrom": [{"configMapRef": {"name": "stir"}}]})
@@ -86,7 +86,7 @@ def test_config_map_change_warns_until_the_pods_restart(site: Site, has_checksum
     assert site.wait_for_health().values == {"warning": "none"}
 
 
-def test_autoscaling_and_role_aggregation_are_not_drift(site: Site) -> None:
+def test_autoscaling_and_role_aggregation_are_not_drift(site: HelmSite) -> None:
     """Both controllers overwrite a field that the chart sets."""
     target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "sbc"}
     limits = {"scaleTargetRef": target, "minReplicas": 3, "maxReplicas": 3}
@@ -107,14 +107,14 @@ def test_autoscaling_and_role_aggregation_are_not_drift(site: Site) -> None:
     wait_until(lambda: site.updater.measure().damage == "Deployment sbc was changed", "drift is reported", WITHIN_S)
 
 
-def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:
+def test_starter_chart_of_helm_is_healthy_without_drift(site: HelmSite) -> None:
     site.run("helm create chart")
     site.run("tar -cf starter.tar chart")
     site.install(Target("1", site.directory / "starter.tar"))
     assert site.wait_for_health().values == {"warning": "none"}
 
 
-def test_reason_includes_the_state_of_an_unready_pod(site: Site) -> None:
+def test_reason_includes_the_state_of_an_unready_pod(site: HelmSite) -> None:
     """A Deployment's status only counts pods, and does not say why they are unavailable."""
     site.install(site.release("1", workload("Deployment", "sbc:broken", replicas=1)))
     site.wait_for_images("sbc:broken")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from souverix.node.updates.states import UpdateState
-from tests.process.secret_search import files_with
+from tests.process.secret_search import files_leaking
 from tests.release.helm.cluster import Cluster, write_kubeconfig
 from tests.support.processes.starter import ProcessStarter, free_port
 from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
@@ -57,7 +57,7 @@ spec: {containers: [{name: hook, image: hook}]}
 
 
 @dataclass
-class Shop:
+class ShopChart:
     """A chart in a namespace of its own, with one object in another."""
 
     name: str
@@ -103,7 +103,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(cluster: Cluster, tmp_path: Path) -> Shop:
+def shop(cluster: Cluster, tmp_path: Path) -> ShopChart:
     name = f"shop{secrets.token_hex(3)}"
     tmp_path.joinpath("shop").mkdir()
     environment = {
@@ -112,11 +112,11 @@ def shop(cluster: Cluster, tmp_path: Path) -> Shop:
         "DIRECTORY": str(tmp_path / "shop"),
         "KUBECONFIG": str(cluster.kubeconfig),
     }
-    return Shop(name, Updater(UPDATERS / "helm", tmp_path, environment))
+    return ShopChart(name, Updater(UPDATERS / "helm", tmp_path, environment))
 
 
 def test_health_reflects_the_new_pods_and_is_unknown_without_the_cluster(
-    shop: Shop, cluster: Cluster, tmp_path: Path
+    shop: ShopChart, cluster: Cluster, tmp_path: Path
 ) -> None:
     release = shop.release("1", replicas=2)
     shop.updater.do("stage", "apply", target=release)
@@ -138,7 +138,7 @@ def test_health_reflects_the_new_pods_and_is_unknown_without_the_cluster(
 
 
 def test_killed_update_resumes_and_rolls_back_to_the_correct_revision(
-    shop: Shop, start_process: ProcessStarter
+    shop: ShopChart, start_process: ProcessStarter
 ) -> None:
     def kill_at(version: str) -> str:
         target = shop.release(version, hangs=version)
@@ -162,7 +162,7 @@ def test_killed_update_resumes_and_rolls_back_to_the_correct_revision(
     assert shop.updater.measure().digest == old.digest
 
 
-def test_manual_changes_are_detected_and_corrected(shop: Shop) -> None:
+def test_manual_changes_are_detected_and_corrected(shop: ShopChart) -> None:
     release = shop.release("1")
     shop.updater.do("stage", "apply", target=release)
     before = shop.web["spec"]
@@ -197,26 +197,26 @@ def test_manual_changes_are_detected_and_corrected(shop: Shop) -> None:
     ],
     ids=str,
 )
-def test_value_not_allowed_by_the_release_is_rejected(shop: Shop, values: dict[str, object]) -> None:
+def test_value_not_allowed_by_the_release_is_rejected(shop: ShopChart, values: dict[str, object]) -> None:
     code, output = shop.updater.call("stage", shop.release("1", **values))
     assert (code, "allowed-values" in output, "hunter2" in output) == (REFUSED, True, False)
 
 
-def test_values_are_also_checked_without_staging(shop: Shop) -> None:
+def test_values_are_also_checked_without_staging(shop: ShopChart) -> None:
     shop.updater.do("stage", target=shop.release("1", hosts=["a", "b"], motto="a b", db={}))
     for verb in ("apply", "rollback"):
         assert shop.updater.call(verb, shop.release("1", image="other"))[0] == REFUSED
     assert not shop.run("kubectl get deployments")
 
 
-def test_chart_errors_do_not_leak_values(shop: Shop, tmp_path: Path) -> None:
+def test_chart_errors_do_not_leak_values(shop: ShopChart, tmp_path: Path) -> None:
     for verb in ("stage", "apply"):
         code, output = shop.updater.call(verb, shop.release("1", db={"password": "weak1"}))
         assert (code != DONE, "guessed ***" in output) == (True, True), output
     assert tmp_path.joinpath("shop/config.json").stat().st_mode & 0o077 == 0
 
 
-def test_application_cannot_adopt_or_remove_another_helm_release(shop: Shop) -> None:
+def test_application_cannot_adopt_or_remove_another_helm_release(shop: ShopChart) -> None:
     release = shop.release("1")
     shop.updater.do("stage", "apply", target=release)
     other = {"SOUVERIX_ADDED": "1", "SOUVERIX_COMPONENT": "other", "RELEASE": shop.name}
@@ -228,7 +228,7 @@ def test_application_cannot_adopt_or_remove_another_helm_release(shop: Shop) -> 
 
 
 def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
-    shop: Shop, start_process: ProcessStarter
+    shop: ShopChart, start_process: ProcessStarter
 ) -> None:
     application, done = Application(start_process, shop.updater), (UpdateState.SUCCEEDED, "")
     assert application.bring_to(shop.release("1"), db={"password": "hunter2"}) == done
@@ -247,14 +247,14 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
 
 
 def test_secret_directory_keeps_values_and_their_hash_off_the_disk(
-    shop: Shop, tmp_path: Path, tmpfs_path: Path
+    shop: ShopChart, tmp_path: Path, tmpfs_path: Path
 ) -> None:
     shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(tmpfs_path)
     secret = "open-sesame-now"  # The base64 of a short one can be in a file by chance.
     shop.updater.do("stage", "apply", target=shop.release("1", db={"password": secret}))
     assert shop.updater.call("apply", SOUVERIX_SECRETS_RESTORED="1")[0] == 0
     [revision] = shop.history
-    assert not files_with(tmp_path, revision["description"])
-    assert not files_with(tmp_path / "shop", secret)
+    assert not files_leaking(tmp_path, revision["description"])
+    assert not files_leaking(tmp_path / "shop", secret)
     assert tmp_path.joinpath("shop/config.json").stat().st_mode & 0o777 == 0o600
     assert not shop.updater.measure().damage

@@ -10,14 +10,14 @@ import json
 
 from souverix.node.helm.objects import with_metadata
 from tests.release.helm.cluster import write_kubeconfig
-from tests.release.helm.sites import WITHIN_S, Site
+from tests.release.helm.sites import WITHIN_S, HelmSite
 from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
 from tests.support.processes.api_server import TENANT
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
 
-def test_existing_namespace_keeps_its_labels(site: Site) -> None:
+def test_existing_namespace_keeps_its_labels(site: HelmSite) -> None:
     """`--create-namespace` removes the labels that another release gave to the namespace."""
     namespace = with_metadata(resource("Namespace", site.name), labels={"team": "voice"})
     site.install_other_release(site.release("1", namespace))
@@ -25,12 +25,12 @@ def test_existing_namespace_keeps_its_labels(site: Site) -> None:
     assert site.get(f"namespace {site.name}")["metadata"]["labels"]["team"] == "voice"
 
 
-def test_chart_can_contain_its_own_namespace(site: Site) -> None:
+def test_chart_can_contain_its_own_namespace(site: HelmSite) -> None:
     site.install(site.release("1", resource("Namespace", site.name), resource("ConfigMap", "routes")))
     site.wait_for_health()
 
 
-def test_administrator_of_one_namespace_can_install(site: Site) -> None:
+def test_administrator_of_one_namespace_can_install(site: HelmSite) -> None:
     """`--create-namespace` patches even an existing Namespace, which the `admin` role does not allow."""
     site.kubectl(f"create namespace {site.name}")
     site.kubectl(f"create rolebinding tenant --clusterrole=admin --user={TENANT}")
@@ -49,7 +49,7 @@ def test_administrator_of_one_namespace_can_install(site: Site) -> None:
     assert "forbidden" in site.rejection(site.release("2", resource("ResourceQuota", "more")))
 
 
-def test_crd_of_another_release_is_neither_downgraded_nor_upgraded(site: Site) -> None:
+def test_crd_of_another_release_is_neither_downgraded_nor_upgraded(site: HelmSite) -> None:
     """A first installation overwrites existing CRDs, so the objects of other releases lose fields."""
     carrier = trunk(site.group, peer="a", codec="opus")
     site.install_other_release(site.release("2", carrier, crd=trunk_crd(site.group, "peer", "codec")))
@@ -61,7 +61,7 @@ def test_crd_of_another_release_is_neither_downgraded_nor_upgraded(site: Site) -
     assert site.get(f"trunks.{site.group} carrier --namespace=default")["spec"] == carrier["spec"]
 
 
-def test_own_crd_is_upgraded_and_repaired_but_not_rolled_back(site: Site) -> None:
+def test_own_crd_is_upgraded_and_repaired_but_not_rolled_back(site: HelmSite) -> None:
     """`helm upgrade` ignores changes in `crds/`."""
     old = site.install(site.release("1", trunk(site.group, peer="a"), crd=trunk_crd(site.group, "peer")))
     site.install(site.release("2", trunk(site.group, codec="opus"), crd=trunk_crd(site.group, "peer", "codec")))
@@ -76,7 +76,7 @@ def test_own_crd_is_upgraded_and_repaired_but_not_rolled_back(site: Site) -> Non
     site.wait_for_health()
 
 
-def test_crds_of_a_packaged_subchart_are_installed_only_if_it_is_enabled(site: Site) -> None:
+def test_crds_of_a_packaged_subchart_are_installed_only_if_it_is_enabled(site: HelmSite) -> None:
     subchart = {
         "sub/Chart.yaml": b"{apiVersion: v2, name: sub, version: 1.0.0}",
         "sub/crds/crd.yaml": json.dumps(trunk_crd(site.group, "peer")).encode(),
@@ -92,7 +92,7 @@ def test_crds_of_a_packaged_subchart_are_installed_only_if_it_is_enabled(site: S
         assert (site.group in site.kubectl("get crds")) == is_enabled
 
 
-def test_object_that_another_release_has_taken_over_is_left_alone(site: Site) -> None:
+def test_object_that_another_release_has_taken_over_is_left_alone(site: HelmSite) -> None:
     routes = with_metadata(resource("ConfigMap", "routes"), namespace=site.name)
     release = site.install(site.release("1", routes))
     site.install_other_release(release, "--take-ownership")
@@ -104,7 +104,7 @@ def test_object_that_another_release_has_taken_over_is_left_alone(site: Site) ->
     assert site.get("configmap routes")
 
 
-def test_objects_with_data_survive_when_a_chart_drops_them(site: Site) -> None:
+def test_objects_with_data_survive_when_a_chart_drops_them(site: HelmSite) -> None:
     """Helm deletes a CRD that moves from `templates/` to `crds/`, and with it the objects of every release."""
     crd = trunk_crd(site.group, "peer")
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.release.helm.sites import Site
+from tests.release.helm.sites import HelmSite
 from tests.support.builders.kubernetes_objects import resource, workload
 
 
 @pytest.mark.parametrize("is_rollback", [True, False], ids=["rollback", "fixed release"])
-def test_stuck_pod_of_a_stateful_set_is_replaced(site: Site, is_rollback: bool) -> None:
+def test_stuck_pod_of_a_stateful_set_is_replaced(site: HelmSite, is_rollback: bool) -> None:
     """The controller waits for the broken pod forever (Kubernetes documentation, StatefulSets, "Forced rollback")."""
     old = site.install(site.release("1", workload("StatefulSet", "sbc:1")))
     site.wait_for_images("sbc:1", "sbc:1")
@@ -29,7 +29,7 @@ def test_stuck_pod_of_a_stateful_set_is_replaced(site: Site, is_rollback: bool) 
     site.wait_for_health()
 
 
-def test_rollback_to_the_recreate_strategy(site: Site) -> None:
+def test_rollback_to_the_recreate_strategy(site: HelmSite) -> None:
     """Server-side apply keeps the defaulted `rollingUpdate`, which the server rejects together with `Recreate`."""
     old = site.install(site.release("1", workload("Deployment", "sbc:1", strategy={"type": "Recreate"})))
     site.install(site.release("2", workload("Deployment", "sbc:broken")))
@@ -40,7 +40,7 @@ def test_rollback_to_the_recreate_strategy(site: Site) -> None:
     assert site.get("deployment sbc")["spec"]["strategy"]["type"] == "RollingUpdate"
 
 
-def test_rollback_stops_using_the_service_account_that_it_deletes(site: Site) -> None:
+def test_rollback_stops_using_the_service_account_that_it_deletes(site: HelmSite) -> None:
     """The server restores a removed `serviceAccountName` from its alias `serviceAccount`, which no client owns."""
     old = site.install(site.release("1", workload("Deployment", "sbc:1")))
     deployment = workload("Deployment", "sbc:broken")
@@ -50,7 +50,7 @@ def test_rollback_stops_using_the_service_account_that_it_deletes(site: Site) ->
     assert "serviceAccountName" not in site.get("deployment sbc")["spec"]["template"]["spec"]
 
 
-def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: Site) -> None:
+def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: HelmSite) -> None:
     """Helm restores the other objects if the server refuses to undo a change, such as `immutable: true`."""
     routes = resource("ConfigMap", "routes")
     old = site.install(site.release("1", routes, workload("StatefulSet", "sbc:1")))
@@ -63,7 +63,7 @@ def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: Sit
     site.wait_for_images("sbc:1", "sbc:1")
 
 
-def test_rollback_replaces_the_broken_pod_of_an_on_delete_daemon_set(site: Site) -> None:
+def test_rollback_replaces_the_broken_pod_of_an_on_delete_daemon_set(site: HelmSite) -> None:
     strategy = {"type": "OnDelete"}
     old = site.install(site.release("1", workload("DaemonSet", "sbc:1", updateStrategy=strategy)))
     site.install(site.release("2", workload("DaemonSet", "sbc:broken", updateStrategy=strategy)))
@@ -74,7 +74,7 @@ def test_rollback_replaces_the_broken_pod_of_an_on_delete_daemon_set(site: Site)
     site.wait_for_images("sbc:1")
 
 
-def test_rollback_hook_does_not_replace_an_object_of_another_release(site: Site) -> None:
+def test_rollback_hook_does_not_replace_an_object_of_another_release(site: HelmSite) -> None:
     shared, hook = resource("ConfigMap", "shared", data={"v": "1"}), resource("ConfigMap", "shared")
     shared["metadata"]["namespace"] = site.name
     hook["metadata"]["annotations"] = {"helm.sh/hook": "pre-rollback"}

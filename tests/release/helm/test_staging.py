@@ -6,7 +6,7 @@ The docstrings state behaviour that was observed by running Helm 4.2.0 against K
 from __future__ import annotations
 
 from souverix.node.helm.objects import Object, with_metadata
-from tests.release.helm.sites import Site
+from tests.release.helm.sites import HelmSite
 from tests.support.builders.kubernetes_objects import job, resource, trunk, trunk_crd, workload
 
 
@@ -14,7 +14,7 @@ def as_hook(item: Object, event: str = "pre-install,pre-upgrade") -> Object:
     return with_metadata(item, annotations={"helm.sh/hook": event})
 
 
-def test_invalid_objects_are_rejected_before_anything_changes(site: Site) -> None:
+def test_invalid_objects_are_rejected_before_anything_changes(site: HelmSite) -> None:
     """Helm's `--dry-run=server` accepts even `replicas: -1`, and the upgrade then fails halfway."""
     routes = resource("ConfigMap", "routes", data={"version": "{{ .Chart.Version }}"})
     site.install(site.release("1", routes, workload("Deployment", "sbc:1")))
@@ -35,14 +35,14 @@ def test_invalid_objects_are_rejected_before_anything_changes(site: Site) -> Non
     assert site.wait_for_health().version == "1"
 
 
-def test_first_installation_is_checked_without_creating_its_namespace_or_crd(site: Site) -> None:
+def test_first_installation_is_checked_without_creating_its_namespace_or_crd(site: HelmSite) -> None:
     invalid = workload("Deployment", "sbc:1", replicas=-1)
     release = site.release("1", trunk(site.group, peer="a"), invalid, crd=trunk_crd(site.group, "peer"))
     assert "spec.replicas" in site.rejection(release)
     assert site.name not in site.kubectl("get namespaces,crds")
 
 
-def test_resource_of_a_new_crd_is_checked_before_other_objects_are_created(site: Site) -> None:
+def test_resource_of_a_new_crd_is_checked_before_other_objects_are_created(site: HelmSite) -> None:
     release = site.release(
         "1", resource("ConfigMap", "routes"), trunk(site.group, peer=1), crd=trunk_crd(site.group, "peer")
     )
@@ -51,7 +51,7 @@ def test_resource_of_a_new_crd_is_checked_before_other_objects_are_created(site:
     assert not site.get("configmaps")["items"]
 
 
-def test_jobs_that_are_created_anew_may_change_immutable_fields(site: Site) -> None:
+def test_jobs_that_are_created_anew_may_change_immutable_fields(site: HelmSite) -> None:
     for version in "12":
         jobs = (
             as_hook(job("migrate", f"sbc:{version}")),
@@ -62,7 +62,7 @@ def test_jobs_that_are_created_anew_may_change_immutable_fields(site: Site) -> N
     site.wait_for_health()
 
 
-def test_manual_edit_that_conflicts_with_the_chart_does_not_block_its_repair(site: Site) -> None:
+def test_manual_edit_that_conflicts_with_the_chart_does_not_block_its_repair(site: HelmSite) -> None:
     release = site.install(
         site.release("1", workload("Deployment", "sbc:1", {"env": [{"name": "MODE", "value": "soft"}]}))
     )
@@ -72,7 +72,7 @@ def test_manual_edit_that_conflicts_with_the_chart_does_not_block_its_repair(sit
     site.wait_for_health()
 
 
-def test_rejection_does_not_reveal_values(site: Site) -> None:
+def test_rejection_does_not_reveal_values(site: HelmSite) -> None:
     """The server quotes an invalid value in its error."""
     invalid = workload("Deployment", "sbc:1", {"imagePullPolicy": "{{ .Values.mode }}"})
     output = site.rejection(site.release("1", invalid, mode="hunter2"))
@@ -80,7 +80,7 @@ def test_rejection_does_not_reveal_values(site: Site) -> None:
     assert "hunter2" not in output
 
 
-def test_manual_edit_does_not_hide_a_change_to_an_immutable_field(site: Site) -> None:
+def test_manual_edit_does_not_hide_a_change_to_an_immutable_field(site: HelmSite) -> None:
     site.install(site.release("1", workload("StatefulSet", "sbc:1")))
     site.kubectl("set env statefulset/sbc DEBUG=1")
     changed = workload("StatefulSet", "sbc:2", serviceName="other")

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes.machine import Machine
 from tests.support.processes.remote_hosts import OPERATOR, built_packages, remote_hosts
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1800)
@@ -43,7 +43,7 @@ wait $! && ! [ -e lost ]
 @pytest.fixture
 def operator(tmp_path: Path) -> Iterator[Machine]:
     """An operator's machine with the playbook, and with the packages where `make packages` leaves them."""
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     clone = tmp_path / "operator"
     shutil.copytree(PLAYBOOK, clone / "deploy" / "ansible")

@@ -17,7 +17,7 @@ import pytest
 from tests.support.processes.machine import Machine, Network
 from tests.support.processes.operator_shell import OperatorShell
 from tests.support.processes.remote_hosts import OPERATOR, built_packages, remote_hosts
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
@@ -127,7 +127,7 @@ class Fleet:
 def shared_fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     """An operator with the packages, and hosts on which nothing of ours is installed."""
     directory = tmp_path_factory.mktemp("hosts")
-    if not may_mount(directory):
+    if not can_mount(directory):
         pytest.skip("needs the permission to mount")
     (directory / OPERATOR).mkdir()
     for package in built_packages():

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.machine import Machine
-from tests.support.processes.operator_shell import OperatorShell, commands_on
+from tests.support.processes.operator_shell import OperatorShell, read_shell_blocks
 from tests.support.processes.remote_hosts import OPERATOR, remote_hosts
 from tools.lab.waiting import wait_until
 
@@ -22,7 +22,7 @@ SITES = {f"edge-{number}": ("lyon", "oslo")[number % 2] for number in range(1, 7
 MEMORY_BYTES = {"lyon": 64 << 20, "oslo": 128 << 20}
 
 #: For each example: packing, declaring and removing.
-STEPS = {name: commands_on(f"../deploy/examples/{name}/README.md") for name in ("redis", "nginx")}
+STEPS = {name: read_shell_blocks(f"../deploy/examples/{name}/README.md") for name in ("redis", "nginx")}
 
 #: Installs this tree in place of the packages. The tree and its Python may be in /tmp or in a home directory.
 INSTALL = f"""
@@ -127,7 +127,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(hosts: Hosts,
 
 def test_kamailio_registers_a_subscriber_and_recovers_from_a_bad_listen_address(tmp_path: Path) -> None:
     """With Debian's Kamailio 5.6.3, `kamailio -c` accepts an address that the host lacks, and the daemon then exits."""
-    pack, deploy, misconfigure, undo, remove = commands_on("../deploy/examples/kamailio/README.md")
+    pack, deploy, misconfigure, undo, remove = read_shell_blocks("../deploy/examples/kamailio/README.md")
     node, address, password = "edge-7", "192.0.2.7", 'pa$word"1'
     machines: Hosts
 
@@ -190,7 +190,7 @@ done
 
 def test_a_kamailio_pair_stays_in_service_during_overlapping_changes(tmp_path: Path) -> None:
     """A new configuration, a restart job and a release that cannot start are all submitted at the same time."""
-    pack, deploy, *_ = commands_on("../deploy/examples/kamailio/README.md")
+    pack, deploy, *_ = read_shell_blocks("../deploy/examples/kamailio/README.md")
     pair = {"oslo-a": "192.0.2.7", "oslo-b": "192.0.2.8"}
     machines: Hosts
 

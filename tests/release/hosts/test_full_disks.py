@@ -16,8 +16,8 @@ import pytest
 from souverix.node.errors import DiskUnwritable
 from souverix.node.storage.statedir import RESERVED_BYTES, Database, StateDir
 from souverix.v1 import attention_pb2, command_pb2, node_pb2
-from tests.support.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tests.support.small_disk import MIB, SmallDisk, allow_writes, can_mount, fail_writes
+from tools.lab.clients import PRINCIPAL, Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -43,7 +43,7 @@ def federation(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Local
 @pytest.fixture
 def disk(federation: LocalFederation, tmp_path: Path) -> Iterator[SmallDisk]:
     """A small disk for the controller alone."""
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
     installed = federation.data_dir(DOMAIN).rename(tmp_path / "installed")
     with SmallDisk(federation.data_dir(DOMAIN), DISK_BYTES[federation.plan(DOMAIN).log]) as mounted:
@@ -60,7 +60,7 @@ class Refusal(NamedTuple):
 
 
 @pytest.fixture
-def refusal(request: pytest.FixtureRequest, federation: LocalFederation) -> Refusal:
+def disk_fault(request: pytest.FixtureRequest, federation: LocalFederation) -> Refusal:
     if request.param == "full":
         disk: SmallDisk = request.getfixturevalue("disk")
         return Refusal(disk.fill, disk.make_room)
@@ -68,22 +68,22 @@ def refusal(request: pytest.FixtureRequest, federation: LocalFederation) -> Refu
     def pid() -> int:
         return federation.processes[f"{DOMAIN}/r1"].process.pid
 
-    return Refusal(lambda: refuse_writes(pid()), lambda: allow_writes(pid()))
+    return Refusal(lambda: fail_writes(pid()), lambda: allow_writes(pid()))
 
 
-def refused(client: Clients, policy: str) -> str:
+def try_write(client: Clients, policy: str) -> str:
     """Reason of the refusal of a write; empty: it was taken."""
     try:
         client.create_policy(DOMAIN, policy, "1")
     except grpc.RpcError as error:
-        return reason_of(error)
+        return error_reason(error)
     return ""
 
 
-def write_until_refused(client: Clients) -> list[str]:
+def write_until_rejected(client: Clients) -> list[str]:
     """Policies that were taken until the disk took no more."""
     taken: list[str] = []
-    while not (reason := refused(client, f"p{len(taken)}")):
+    while not (reason := try_write(client, f"p{len(taken)}")):
         taken.append(f"p{len(taken)}")
         assert len(taken) < MAX_TAKEN
     assert reason == "LOG_UNAVAILABLE"
@@ -101,22 +101,22 @@ def tells_of_the_disk(client: Clients) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("federation", "refusal"), [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")], indirect=True
+    ("federation", "disk_fault"), [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")], indirect=True
 )
-def test_unwritable_disk_fails_only_writes(federation: LocalFederation, refusal: Refusal) -> None:
+def test_unwritable_disk_fails_only_writes(federation: LocalFederation, disk_fault: Refusal) -> None:
     federation.start_all()
     controller = federation.processes[f"{DOMAIN}/r1"]
     agent = federation.start_agent(DOMAIN, "edge-7")
     with federation.clients(DOMAIN) as client:
         client.create_policy(DOMAIN, "before", "1")
         wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
-        refusal.begin()
-        taken = ["before", *write_until_refused(client)]
+        disk_fault.begin()
+        taken = ["before", *write_until_rejected(client)]
         for number in range(5):
-            assert refused(client, f"refused{number}") == "LOG_UNAVAILABLE"
+            assert try_write(client, f"refused{number}") == "LOG_UNAVAILABLE"
             assert client.policy_version(DOMAIN, "before") == "1"
-        refusal.end()
-        wait_until(lambda: refused(client, "after") == "", "writes are taken again")
+        disk_fault.end()
+        wait_until(lambda: try_write(client, "after") == "", "writes are taken again")
         taken.append("after")
         assert policies(client) == sorted(taken)
         assert "link_lost" not in agent.log_path.read_text()
@@ -130,7 +130,7 @@ def test_controller_started_on_a_full_disk_serves_reads_and_later_accepts_writes
     federation.start_all()
     with federation.clients(DOMAIN) as client:
         disk.fill()
-        taken = write_until_refused(client)
+        taken = write_until_rejected(client)
     running = federation.processes[f"{DOMAIN}/r1"]
     running.stop() if end == "stopped" else running.kill()
     disk.fill()
@@ -139,9 +139,9 @@ def test_controller_started_on_a_full_disk_serves_reads_and_later_accepts_writes
         client.wait_until_connected()
         wait_until(lambda: tells_of_the_disk(client), "an item of attention")
         assert policies(client) == sorted(taken)
-        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
+        wait_until(lambda: try_write(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
         disk.make_room()
-        wait_until(lambda: refused(client, "after") == "", "writes are taken again")
+        wait_until(lambda: try_write(client, "after") == "", "writes are taken again")
         wait_until(lambda: not tells_of_the_disk(client), "the item has gone")
         assert policies(client) == sorted([*taken, "after"])
     assert started.process.poll() is None
@@ -161,9 +161,9 @@ def test_controller_started_on_a_read_only_file_system_serves_reads(
     with federation.clients(DOMAIN) as client:
         client.wait_until_connected()
         assert client.policy_version(DOMAIN, "before") == "1"
-        wait_until(lambda: refused(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
+        wait_until(lambda: try_write(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
         disk.set_read_only(False)
-        wait_until(lambda: refused(client, "after") == "", "writes are taken again")
+        wait_until(lambda: try_write(client, "after") == "", "writes are taken again")
     assert started.process.poll() is None
 
 
@@ -183,7 +183,7 @@ def test_controller_without_a_log_reports_the_full_disk(federation: LocalFederat
 @pytest.fixture
 def node_disk(federation: LocalFederation, tmp_path: Path) -> Iterator[SmallDisk]:
     """A small disk for the agent of edge-7."""
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
     with SmallDisk(federation.directory / "agent-edge-7", 4 * MIB) as mounted:
         yield mounted

@@ -7,14 +7,14 @@ import pytest
 from tests.process.rollout_sites import TO_2
 from tests.process.rollout_sites import federation as federation
 from tests.process.rollout_sites import site as site
-from tests.process.shipped_updaters import PACKAGES, updater_behind
-from tests.process.updated_nodes import Site
+from tests.process.shipped_updaters import PACKAGES, wrap_updater
+from tests.process.updated_nodes import AgentSite
 from tests.support.processes.machine import Machine
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 
 
-def test_grouped_packages_are_rolled_back_and_undone_together(site: Site) -> None:
-    if not may_mount(site.federation.directory):
+def test_grouped_packages_are_rolled_back_and_undone_together(site: AgentSite) -> None:
+    if not can_mount(site.federation.directory):
         pytest.skip("needs the permission to mount")
     with Machine(site.federation.directory) as machine:
 
@@ -22,7 +22,7 @@ def test_grouped_packages_are_rolled_back_and_undone_together(site: Site) -> Non
             return machine.run("dpkg-query", "--show", "app", "app-common").split()[1::2]
 
         machine.run("sh", "-ec", PACKAGES)
-        updater = updater_behind(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
+        updater = wrap_updater(site, "apt", *machine.enter, "env", "DIRECTORY=", "PACKAGE=app")
         node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
         site.adopt()
         good = site.roll_out("app", *TO_2)

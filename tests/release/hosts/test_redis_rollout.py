@@ -14,7 +14,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from tests.conftest import find_program
-from tests.process.ctl import Ctl, Printed
+from tests.process.ctl import Ctl, CtlOutput
 from tests.process.updated_nodes import TOP, Rollout, pack
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -108,7 +108,7 @@ class Fleet:
         content = ("--component", "redis", "--component-version", version, "--payload", archive)
         self.ctl("create", "artifact", f"global/redis-{version[0]}", "--kind", "files", *content)
 
-    def edit(self, old: str, new: str) -> Printed:
+    def edit(self, old: str, new: str) -> CtlOutput:
         """Edits the file, checks that `diff` detects the edit, and applies the file."""
         self.file.write_text(self.file.read_text().replace(old, new))
         if "!secret" in new:
@@ -116,7 +116,7 @@ class Fleet:
         assert "plan: " in self.diff(ExitCode.DIFFERENT)
         return self.apply()
 
-    def apply(self) -> Printed:
+    def apply(self) -> CtlOutput:
         return self.ctl("apply", "--prune", "--yes", "-f", self.file)
 
     def diff(self, code: int = ExitCode.OK) -> str:

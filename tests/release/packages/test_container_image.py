@@ -16,7 +16,7 @@ from tests.conftest import find_program
 from tests.release.hosts.updaters.containers import SETTINGS
 from tests.support.processes.machine import Machine
 from tests.support.processes.remote_hosts import built_packages
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
@@ -58,35 +58,35 @@ Compose = Callable[..., str]
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def shared_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("shared")
 
 
 @pytest.fixture(scope="module")
-def machine(shared: Path) -> Iterator[Machine]:
+def machine(shared_dir: Path) -> Iterator[Machine]:
     """A machine with podman and the image."""
     packages = built_packages()
-    if not may_mount(shared):
+    if not can_mount(shared_dir):
         pytest.skip("needs the permission to mount")
-    shared.joinpath("packages").mkdir()
+    shared_dir.joinpath("packages").mkdir()
     for file in packages:
-        shutil.copy(file, shared / "packages")
-    shutil.copy(PACKAGING / "container" / "Containerfile", shared)
-    with Machine(shared, *TOOLS) as machine:
+        shutil.copy(file, shared_dir / "packages")
+    shutil.copy(PACKAGING / "container" / "Containerfile", shared_dir)
+    with Machine(shared_dir, *TOOLS) as machine:
         machine.write("/etc/containers/containers.conf", SETTINGS)
-        machine.run("sh", "-c", PREPARE, shared)
+        machine.run("sh", "-c", PREPARE, shared_dir)
         yield machine
 
 
 @pytest.fixture(scope="module")
-def compose(machine: Machine, shared: Path) -> Compose:
+def compose(machine: Machine, shared_dir: Path) -> Compose:
     """Docker Compose, for a region that runs in podman."""
-    shutil.copytree(PACKAGING / "compose", shared / "compose")
-    program = shutil.copy(find_program("docker-compose"), shared)
+    shutil.copytree(PACKAGING / "compose", shared_dir / "compose")
+    program = shutil.copy(find_program("docker-compose"), shared_dir)
 
     def call(*arguments: str) -> str:
         engine = ("DOCKER_HOST=unix:///run/podman.sock", "SOUVERIX_IMAGE=localhost/souverix")
-        file = f"--file={shared}/compose/compose.yaml"
+        file = f"--file={shared_dir}/compose/compose.yaml"
         return machine.run("env", *engine, program, file, *arguments)
 
     call("up", "--detach", "--wait")
@@ -139,7 +139,7 @@ def test_exporter_loads_its_kafka_client_and_owns_its_directory(machine: Machine
 
 
 @pytest.mark.usefixtures("compose")  # it has made keys
-def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine, shared: Path) -> None:
+def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine, shared_dir: Path) -> None:
     where = ("podman", "volume", "inspect", "--format={{.Mountpoint}}", "souverix_global-config")
     keys = machine.run(*where).strip()
     root_key = tomllib.loads(machine.run("cat", f"{keys}/global.toml"))["trust"]["root_public_key"]
@@ -152,7 +152,7 @@ def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine
     options += [f"--set=controller.{each}" for each in values]
     rendered = yaml.safe_load_all(subprocess.check_output([*helm, *options]))
     made = {each["kind"]: each for each in rendered}
-    volumes = shared / "pod"
+    volumes = shared_dir / "pod"
     for name, text in made["ConfigMap"]["data"].items():
         machine.write(f"{volumes}/config/{name}", text)
     machine.run("sh", "-c", MAKE_VOLUMES, volumes, keys)

@@ -20,7 +20,7 @@ from controller.pki.signing import Ed25519Signer
 from tests.conftest import find_program
 from tests.process.ctl import Ctl, run_controller
 from tests.release.packages.pods import Pod
-from tests.support.processes.operator_shell import commands_on
+from tests.support.processes.operator_shell import read_shell_blocks
 from tests.support.processes.starter import ProcessStarter, RunningProcess, free_port
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
@@ -38,7 +38,7 @@ SERVER_NAMES = {"global": f"global.{TRUST_DOMAIN}", REGION: f"{REGION}.global.{T
 
 
 def read_commands(section: str) -> list[str]:
-    return "".join(commands_on(section)).replace("\\\n", "").splitlines()
+    return "".join(read_shell_blocks(section)).replace("\\\n", "").splitlines()
 
 
 class Release:

@@ -138,7 +138,7 @@ RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def shared_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Has the packages that `make packages` built."""
     packages = {package.name.partition("_")[0]: package for package in built_packages()}
     directory = tmp_path_factory.mktemp("shared")
@@ -164,22 +164,22 @@ def make_older(package: Path, target: Path) -> None:
 
 
 @contextmanager
-def booted(shared: Path, *packages: str, root: Path = Path("/")) -> Iterator[Machine]:
+def boot_machine(shared_dir: Path, *packages: str, root: Path = Path("/")) -> Iterator[Machine]:
     with pytest.MonkeyPatch.context() as environment:
         # Commands in the machine inherit these. The first two would run this project's programs instead of the
         # installed ones.
         environment.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
         for name in ("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"):
             environment.delenv(name, raising=False)
-        with Machine(shared, *packages, root=root) as machine:
+        with Machine(shared_dir, *packages, root=root) as machine:
             # In images for containers, it keeps packages from restarting services.
             machine.run("rm", "--force", "/usr/sbin/policy-rc.d")
             yield machine
 
 
 @pytest.fixture
-def machine(shared: Path) -> Iterator[Machine]:
-    with booted(shared, "etcd-server", "libjemalloc2") as machine:
+def machine(shared_dir: Path) -> Iterator[Machine]:
+    with boot_machine(shared_dir, "etcd-server", "libjemalloc2") as machine:
         yield machine
 
 
@@ -235,17 +235,17 @@ def change_version(machine: Machine, packages: list[Path]) -> None:
     assert written in ctl(machine, "get", "domain", "zone", "-o", "json")
 
 
-def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine, shared: Path) -> None:
-    older = [shared / f"old-{name}.deb" for name in NAMES]
+def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine, shared_dir: Path) -> None:
+    older = [shared_dir / f"old-{name}.deb" for name in NAMES]
     for name, target in zip(NAMES, older, strict=True):
-        make_older(shared / f"{name}.deb", target)
+        make_older(shared_dir / f"{name}.deb", target)
     install(machine, older)
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
     machine.run("systemd-analyze", "verify", *units)
     start_fleet(machine)
     wait_until(lambda: is_healthy(machine), "the agent has reached its controller")
 
-    change_version(machine, [shared / f"{name}.deb" for name in NAMES])
+    change_version(machine, [shared_dir / f"{name}.deb" for name in NAMES])
     assert int(machine.run("du", "-sk", "/opt/souverix/node").split()[0]) <= MAX_AGENT_KB
     assert "0.0.1" not in machine.run("dpkg-query", "--show", "souverix*")
     assert machine.call("ls", "/usr/share/doc/souverix-node/removed-later").returncode != 0
@@ -271,16 +271,16 @@ def dependencies(packages: list[Path]) -> set[str]:
 
 @pytest.mark.parametrize(("release", "suite"), [("12", "bookworm"), ("13", "trixie")])
 def test_packages_run_on_minimal_debian_with_only_their_dependencies(
-    shared: Path, tmp_path: Path, release: str, suite: str
+    shared_dir: Path, tmp_path: Path, release: str, suite: str
 ) -> None:
-    packages = [shared / f"{name}.deb" for name in NAMES]
+    packages = [shared_dir / f"{name}.deb" for name in NAMES]
     root = tmp_path / "root"
     options = ["--quiet", "--variant=essential", "--dpkgopt=force-unsafe-io"]
     options.append(f"--include={','.join(dependencies(packages))}")
     subprocess.run([find_program("mmdebstrap"), *options, suite, root], check=True)
     # In Debian 13, it would hide the shared directory.
     root.joinpath("usr/lib/systemd/system/tmp.mount").unlink(missing_ok=True)
-    with booted(shared, root=root) as machine:
+    with boot_machine(shared_dir, root=root) as machine:
         install(machine, packages)
         assert machine.run("cat", "/etc/debian_version").startswith(f"{release}.")
         assert machine.run("find", "/usr/bin", "-name", "python*") == ""
@@ -295,24 +295,24 @@ def test_packages_run_on_minimal_debian_with_only_their_dependencies(
 
 
 @pytest.fixture
-def other_agents(shared: Path) -> Iterator[Machine]:
+def other_agents(shared_dir: Path) -> Iterator[Machine]:
     """A machine with a controller, an emulator, and the agent's other packages."""
     if platform.machine() != "x86_64" or not BUILT.joinpath("rpm").exists():
         pytest.skip("needs x86-64, and all packages of `make packages`")
-    shutil.copy(next(BUILT.glob("rpm/*.x86_64.rpm")), shared / "agent.rpm")
-    shutil.copy(next(BUILT.glob("arm64/*.deb")), shared / "agent.arm64")
-    with booted(shared, "libjemalloc2", "libstdc++6-arm64-cross", "qemu-user") as machine:
-        install(machine, [shared / "souverix-controller.deb", shared / "souverixctl.deb"])
+    shutil.copy(next(BUILT.glob("rpm/*.x86_64.rpm")), shared_dir / "agent.rpm")
+    shutil.copy(next(BUILT.glob("arm64/*.deb")), shared_dir / "agent.arm64")
+    with boot_machine(shared_dir, "libjemalloc2", "libstdc++6-arm64-cross", "qemu-user") as machine:
+        install(machine, [shared_dir / "souverix-controller.deb", shared_dir / "souverixctl.deb"])
         yield machine
 
 
-def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared: Path) -> None:
+def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared_dir: Path) -> None:
     machine = other_agents
     # Its dependencies have Red Hat's names.
-    machine.run("rpm", "--install", "--nodeps", shared / "agent.rpm")
+    machine.run("rpm", "--install", "--nodeps", shared_dir / "agent.rpm")
     files = machine.run("rpm", "--query", "--list", "souverix-node").splitlines()
     assert {Path(file).parts[1] for file in files} == {"etc", "usr"}
-    machine.run("dpkg-deb", "--extract", shared / "agent.arm64", "/srv/arm64")
+    machine.run("dpkg-deb", "--extract", shared_dir / "agent.arm64", "/srv/arm64")
     # As on RHCOS.
     machine.run("install", "-D", "--mode=644", DEBIAN_CA, RED_HAT_CA)
     machine.run("rm", "--recursive", "/var/lib/dpkg")
@@ -342,9 +342,9 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared:
     assert machine.call("ls", "/usr/lib/souverix").returncode != 0
 
 
-def test_lintian_finds_nothing(shared: Path) -> None:
+def test_lintian_finds_nothing(shared_dir: Path) -> None:
     # The others are made in the same way, and have so many files that lintian needs minutes.
-    packages = [shared / f"souverix-{name}.deb" for name in ("console", "export", "node")]
+    packages = [shared_dir / f"souverix-{name}.deb" for name in ("console", "export", "node")]
     ran = subprocess.run(
         ["lintian", "--allow-root", "--fail-on", "error,warning", *packages],
         capture_output=True, text=True, check=False,
@@ -352,10 +352,10 @@ def test_lintian_finds_nothing(shared: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(machine: Machine, shared: Path) -> None:
+def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(machine: Machine, shared_dir: Path) -> None:
     for program in ("softhsm2-util", "swtpm_setup"):
         find_program(program)
-    install(machine, [shared / f"{name}.deb" for name in NAMES])
+    install(machine, [shared_dir / f"{name}.deb" for name in NAMES])
     machine.run("bash", "-c", USE_HARDWARE_KEYS, str(free_port()), str(free_port()))
     listing = ("souverixctl", "get", "nodes", "--filter", "keys = HARDWARE AND phase = ACTIVE")
     wait_until(lambda: "edge-7" in machine.run(*listing), "the node", 3 * DEADLINE_S)
@@ -369,10 +369,12 @@ def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(machine: M
     assert machine.call("grep", "--recursive", secret, "/var/lib/souverix-node").returncode == 1
 
 
-def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(machine: Machine, shared: Path) -> None:
-    install(machine, [shared / "souverix-controller.deb", shared / "souverixctl.deb"])
+def test_exporter_contacts_kafka_from_its_sandbox_and_can_read_only_its_own_key(
+    machine: Machine, shared_dir: Path
+) -> None:
+    install(machine, [shared_dir / "souverix-controller.deb", shared_dir / "souverixctl.deb"])
     assert "No module named 'confluent_kafka'" in machine.call(*IMPORT_KAFKA_CLIENT).stdout
-    install(machine, [shared / "souverix-export.deb"])
+    install(machine, [shared_dir / "souverix-export.deb"])
     port = free_port()
     machine.run("bash", "-c", ENROLL_EXPORTER, str(port), str(free_port()))
 

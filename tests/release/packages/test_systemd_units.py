@@ -79,7 +79,7 @@ def _namespaces() -> None:
         pytest.skip("no mount namespaces for this user")
 
 
-def configured(tmp_path: Path) -> ControllerConfig:
+def load_example_config(tmp_path: Path) -> ControllerConfig:
     """The example of a zone with the certificates that it shows as comments."""
     text = (ROOT / "deploy" / "edge-zone.toml").read_text()
     file = tmp_path / "edge-zone.toml"
@@ -88,7 +88,7 @@ def configured(tmp_path: Path) -> ControllerConfig:
 
 
 def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
-    config = configured(tmp_path)
+    config = load_example_config(tmp_path)
     data_dir = config.controller.data_dir
     written = [data_dir, data_dir / "keys", config.blob_directory, Path(config.log.archive_dir or data_dir / "archive")]
     ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
@@ -96,7 +96,7 @@ def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
 
 
 def test_controller_unit_protects_keys_and_configuration(tmp_path: Path) -> None:
-    config = configured(tmp_path)
+    config = load_example_config(tmp_path)
     assert config.ca is not None
     assert config.tls is not None
     assert config.trust.signing_key is not None

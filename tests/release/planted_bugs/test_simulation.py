@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.disasters.play import play_disaster
+from tests.simulation.disasters.play import simulate_disaster
 from tests.simulation.mix import SHARES
-from tests.simulation.planted import PLANTED, planted
+from tests.simulation.planted import PLANTED, plant_bug
 from tests.simulation.run import simulate, simulate_rollouts
-from tests.simulation.theft.play import play_theft
+from tests.simulation.theft.play import simulate_theft
 from tests.simulation.world import InvariantViolated
 
 #: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 300, most in the first
@@ -107,14 +107,14 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_GROUPS", 1.0)
     if invariant == "I39":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_AIR_GAPS", 1.0)
-    play = play_disaster if invariant in OF_DISASTERS else simulate
+    play = simulate_disaster if invariant in OF_DISASTERS else simulate
     if invariant in OF_ROLLOUTS:
         play = simulate_rollouts
     if invariant in OF_THEFTS:
-        play = play_theft
+        play = simulate_theft
     first = FIRST_SEEDS.get(name, 0)
     for seed in range(first, first + SEEDS_A_BUG):
-        with planted(name):
+        with plant_bug(name):
             is_violated = find_violation(play, seed) == invariant
         if is_violated and find_violation(play, seed) != invariant:
             print(f"seed {seed} finds {name}")

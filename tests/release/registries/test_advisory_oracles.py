@@ -20,7 +20,7 @@ from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import read_sbom
 from tests.conftest import find_program
-from tests.support.builders.advisories import affected, record
+from tests.support.builders.advisories import osv_affected, osv_record
 from tools.lab.osv_scanner import sbom_of, scan, write_archive
 
 RECORDS = 200
@@ -78,8 +78,8 @@ def test_debian_agrees_with_dpkg() -> None:
         pairs = list(zip(bounds[::2], bounds[1::2], strict=True))
         events = [each for first, end in pairs for each in (f"introduced={first}", f"{kind}={end}")]
         chance.shuffle(events)
-        entry = affected("Debian:12", "oak", " ".join(events))
-        advisory = read_advisory(record("x_1", affected("Debian:13", "oak", "introduced=0"), entry))
+        entry = osv_affected("Debian:12", "oak", " ".join(events))
+        advisory = read_advisory(osv_record("x_1", osv_affected("Debian:13", "oak", "introduced=0"), entry))
         for version in versions:
             expected = (MatchStatus.NOT_AFFECTED, "")
             for first, end in pairs:
@@ -96,7 +96,7 @@ def any_entry(ecosystem: str, name: str, versions: list[str], chance: random.Ran
     events = [f"introduced={chance.choice(('0', first))}"]
     events += [f"{chance.choice(('introduced', end, end))}={version}" for version in others]
     chance.shuffle(events)
-    entry = affected(ecosystem, name, " ".join(events))
+    entry = osv_affected(ecosystem, name, " ".join(events))
     if ecosystem == "Go":
         entry["ranges"][0]["type"] = "SEMVER"
     else:
@@ -116,7 +116,7 @@ def test_languages_agree_with_osv_scanner(ecosystem: str, name: str, purl: str, 
         names = chance.choices((name, name, f"{name}-other"), k=chance.randint(1, 2))
         entries = [any_entry(ecosystem, each, versions, chance) for each in names]
         withdrawn = {} if number % 20 else {"withdrawn": "2026-01-01T00:00:00Z"}
-        records.append(record(f"x_TEST-{number}", *entries, **withdrawn))
+        records.append(osv_record(f"x_TEST-{number}", *entries, **withdrawn))
     write_archive(tmp_path, ecosystem, map(json.loads, records))
     sbom = sbom_of(purl + quote(version) for version in versions)
 

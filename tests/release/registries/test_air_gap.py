@@ -16,9 +16,9 @@ from tests.process.ctl import Ctl
 from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
 from tests.support.builders.images import Blobs
 from tests.support.processes.machine import Machine
-from tests.support.processes.operator_shell import DOCS, commands_on
+from tests.support.processes.operator_shell import DOCS, read_shell_blocks
 from tests.support.processes.registry import Cosign, Registry
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
@@ -69,7 +69,7 @@ class Gap:
     def play(self, registry: Registry) -> str:
         """Runs the page's commands. Returns what they print."""
         stick, printed = self._new_stick(), []
-        for ctl, block in zip((self.top, self.zone), commands_on(PAGE), strict=True):
+        for ctl, block in zip((self.top, self.zone), read_shell_blocks(PAGE), strict=True):
             for line in block.replace("registry.example.org", registry.address).splitlines():
                 line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
                 done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
@@ -105,7 +105,7 @@ class Gap:
 
 @pytest.fixture
 def gap(tmp_path: Path) -> Iterator[Gap]:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),

@@ -23,7 +23,14 @@ from souverix.trust.evidence.envelopes import CYCLONEDX_TYPE
 from tests.process.ctl import Ctl
 from tests.support.builders.images import DOCKER_TYPES, Blobs
 from tests.support.processes.registry import Cosign, Registry, SignedImage
-from tests.unit.controller.features.supply.signers import DAY_MS, DIGEST, Authority, enveloped, provenance, statement
+from tests.unit.controller.features.supply.signers import (
+    DAY_MS,
+    DIGEST,
+    FactoryCa,
+    in_toto_statement,
+    signed_envelope,
+    slsa_provenance,
+)
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
@@ -47,7 +54,7 @@ def top(tmp_path_factory: pytest.TempPathFactory, cosign: Cosign) -> Iterator[Ct
         yield ctl
 
 
-def proved(artifact: Any) -> set[str]:
+def fulfilled_requirements(artifact: Any) -> set[str]:
     return {each.removeprefix("REQUIREMENT_") for each in artifact["verdict"].get("fulfilled", ())}
 
 
@@ -69,7 +76,7 @@ def test_cosign_2_and_3_images_are_verified_with_their_sboms_and_share_layers(
         spec = artifact["spec"]
         assert (artifact["id"], spec["component"]) == (f"gateway-{major}-0", "gateway")
         assert (spec["version"], spec["digest"]) == (f"{major}.0", image.digest)
-        assert (artifact["verdict"]["state"], proved(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
+        assert (artifact["verdict"]["state"], fulfilled_requirements(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
         assert ["blob" in each for each in spec["envelopes"]] == [False, True, True]
         for content, architecture in zip(spec["platforms"], ("amd64", "arm64"), strict=True):
             expected = image.blobs.image(image.digest, architecture)
@@ -121,14 +128,14 @@ def test_second_import_is_incremental_and_uses_the_latest_6_mb_sbom(
     blobs = Blobs()
     reference = registry.push(blobs, blobs.manifest("amd64", layer({"later": b""}))["digest"], "later:1")
     command = (*IMPORT, reference, "--component-version", "1")
-    assert proved(top(*command).json["artifact"]) == set()
+    assert fulfilled_requirements(top(*command).json["artifact"]) == set()
 
     cosign.sign(reference, 3)
     cosign.attest(reference, 3, "cyclonedx", sbom_file(tmp_path / "new", 300, "2026-02-01T00:00:00Z"))
     cosign.attest(reference, 2, "cyclonedx", sbom_file(tmp_path / "old", 1))
 
     artifact = top(*command).json["artifact"]
-    assert (artifact["verdict"]["state"], proved(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
+    assert (artifact["verdict"]["state"], fulfilled_requirements(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
     assert int(artifact["spec"]["sbom"]["sizeBytes"]) > 6_000_000
 
 
@@ -141,8 +148,8 @@ def test_untrusted_sboms_do_not_replace_existing_ones(
     cosign.attest(reference, 3, "cyclonedx", sbom_file(tmp_path / "true", 1))
     newer = json.loads(sbom_file(tmp_path / "newer", 0, "2026-02-01T00:00:00Z").read_text())
     for each in (digest, manifest["digest"]):
-        attested = statement(CYCLONEDX_TYPE, newer, each.partition(":")[2])
-        envelope = enveloped(CryptoSigner.generate_ed25519(), attested).document
+        attested = in_toto_statement(CYCLONEDX_TYPE, newer, each.partition(":")[2])
+        envelope = signed_envelope(CryptoSigner.generate_ed25519(), attested).document
         attached = {
             "schemaVersion": 2,
             "mediaType": oci.MANIFEST,
@@ -155,7 +162,7 @@ def test_untrusted_sboms_do_not_replace_existing_ones(
     printed = top(*IMPORT, reference, "--component-version", "1")
 
     assert printed.err.count("not attested by a signer") == 2
-    assert proved(printed.json["artifact"]) == {"SBOM"}
+    assert fulfilled_requirements(printed.json["artifact"]) == {"SBOM"}
     assert "sbom" not in printed.json["artifact"]["spec"]["platforms"][0]
 
 
@@ -163,7 +170,7 @@ def test_cosign_2_signature_certificates_chain_to_a_trusted_root(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
 ) -> None:
     now_ms, blobs = wall_clock_ms(), Blobs()
-    root = Authority(now_ms=now_ms)
+    root = FactoryCa(now_ms=now_ms)
     key = load_pem_public_key(cosign.public_key.read_bytes())
     leaf, chain = tmp_path / "leaf.pem", tmp_path / "chain.pem"
     leaf.write_bytes(to_pem([root.issue("build", key, until_ms=now_ms + DAY_MS)]))
@@ -193,13 +200,13 @@ def test_layout_saved_by_cosign_includes_its_signature(
     assert "add --component-version" in top(*IMPORT, f"oci:{directory}", code=ExitCode.USAGE).err
     artifact = top(*IMPORT, f"oci:{directory}", "--component-version", "1").json["artifact"]
     assert (artifact["id"], artifact["spec"]["digest"]) == (f"saved{major}-1", digest)
-    assert proved(artifact) == {"SIGNATURE", "SBOM"}
+    assert fulfilled_requirements(artifact) == {"SIGNATURE", "SBOM"}
 
 
 def test_large_envelopes_from_files_become_blobs(top: Ctl, tmp_path: Path) -> None:
     files = [tmp_path / "first", tmp_path / "second"]
     for file in files:
-        file.write_bytes(enveloped(CryptoSigner.generate_ed25519(), provenance() + b" " * 124_000).document)
+        file.write_bytes(signed_envelope(CryptoSigner.generate_ed25519(), slsa_provenance() + b" " * 124_000).document)
     release = ("--kind=files", "--component=large", "--component-version=1", f"--digest=sha256:{DIGEST}")
     top("create", "artifact", "global/large", *release, "--envelope", str(files[0]))
     artifact = top("create", "envelope", "global/large", str(files[1]), "-o", "json").json["artifact"]

@@ -23,10 +23,10 @@ from tests.process.cli.images.conftest import scripted as scripted
 from tests.support.builders.certificates import CertificateTree
 from tests.support.processes.registry import Registry, SignedImage
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.cli.images.auth_files import ALICE, entry, written
+from tests.unit.cli.images.auth_files import ALICE, auth_entry, write_auth_file
 from tests.unit.cli.images.conftest import _new_user as _new_user
-from tests.unit.cli.images.scripted_registry import Answer, Request, ScriptedRegistry
-from tests.unit.controller.features.supply.signers import DAY_MS, Authority, der
+from tests.unit.cli.images.scripted_registry import HttpResponse, Request, ScriptedRegistry
+from tests.unit.controller.features.supply.signers import DAY_MS, FactoryCa, der_chain
 
 #: The password "secret" in bcrypt.
 HTPASSWD = "alice:$2b$04$csbNBSHTc301uhvAvv0eh.c46LsMjPZ7z4.PP5OxdVyHDZz0oiOCW\n"
@@ -51,7 +51,7 @@ def test_login_with_a_private_ca_and_password(
     )
 
     def digest(login: RegistryCredentials, **options: Any) -> str:
-        auth_file = written(tmp_path / "auth.json", {"auths": {private.address: entry(login)}})
+        auth_file = write_auth_file(tmp_path / "auth.json", {"auths": {private.address: auth_entry(login)}})
         name = f"{private.address}/signed/gateway:2.0"
         return ImageReader(scripted.open(name, plain_http=False, auth_file=auth_file, **options)).digest
 
@@ -76,18 +76,18 @@ def test_login_with_token_authentication(
     login: RegistryCredentials | None,
 ) -> None:
     now_ms, key = wall_clock_ms(), ec.generate_private_key(ec.SECP256R1())
-    authority = Authority(now_ms=now_ms)
-    (certificate,) = der(authority.issue("tokens", key.public_key(), until_ms=now_ms + DAY_MS))
+    authority = FactoryCa(now_ms=now_ms)
+    (certificate,) = der_chain(authority.issue("tokens", key.public_key(), until_ms=now_ms + DAY_MS))
     tmp_path.joinpath("root.pem").write_text(authority.pem)
 
-    def issue(request: Request) -> Answer:
+    def issue(request: Request) -> HttpResponse:
         assert request.headers["Authorization"] == (login and login.basic_auth_header)
         asked = parse_qs(urlsplit(request.target).query)
         kind, name, action = asked["scope"][0].split(":")
         access = [{"type": kind, "name": name, "actions": [action]}]
         claims = {"iss": "test", "aud": asked["service"][0], "exp": (now_ms + DAY_MS) // 1000, "access": access}
         token = jwt.encode(claims, key, "ES256", {"x5c": [base64.b64encode(certificate).decode()]})
-        return Answer(body=json.dumps({"token": token}).encode())
+        return HttpResponse(body=json.dumps({"token": token}).encode())
 
     scripted.answers["/token"] = issue
     token = {"realm": f"http://{scripted.address}/token", "service": "images", "issuer": "test"}
@@ -97,9 +97,9 @@ def test_login_with_token_authentication(
         registry.storage,
         auth={"token": {**token, "rootcertbundle": str(tmp_path / "root.pem")}},
     )
-    auths = {private.address: entry(login)} if login else {}
+    auths = {private.address: auth_entry(login)} if login else {}
     name = f"{private.address}/signed/gateway:3.0"
-    reader = ImageReader(scripted.open(name, auth_file=written(tmp_path / "auth.json", {"auths": auths})))
+    reader = ImageReader(scripted.open(name, auth_file=write_auth_file(tmp_path / "auth.json", {"auths": auths})))
     assert (len(reader.images(())), reader.digest) == (2, signed_images[3].digest)
     assert len(scripted.requests) == 1
 

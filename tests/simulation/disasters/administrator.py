@@ -26,7 +26,7 @@ from tests.simulation import duties
 from tests.simulation.attention import confirm_membership, grant_key, require_rejoin_item
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
-from tests.support.fakes.federation_fixture import read_on
+from tests.support.fakes.federation_fixture import continue_fork_search
 
 PRINCIPAL = "user:administrator"
 
@@ -144,7 +144,7 @@ class Administrator:
             return
         victim, child = self._fleet.victim, leader_of(zone)
         reading = grants.read_grant(child.state, zone.domain, victim.name)
-        signed = read_on(reading, lambda offset: child.commits(offset, 1)[0])
+        signed = continue_fork_search(reading, lambda offset: child.commits(offset, 1)[0])
         if not signed.runs:
             return
         parent = leader_of(victim)

@@ -16,7 +16,7 @@ from tests.simulation.disasters.administrator import Administrator, positions_of
 from tests.simulation.disasters.checks import Checks
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.mix import Mix, draw_kinds
 from tests.simulation.world import World
 
@@ -39,7 +39,7 @@ FAULTS_PER_PERIOD = 0.12
 TWICE = 0.3
 
 
-def play_disaster(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the disaster of one seed, and returns its numbers. Raises `InvariantViolated`."""
     fleet = DisasterFleet(World(seed, verbose=verbose))
     gc.disable()

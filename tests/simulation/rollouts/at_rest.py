@@ -11,7 +11,7 @@ from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2, rollout_pb2
 from tests.simulation.rollouts.checks import require
-from tests.simulation.rollouts.counts import Counted, describe
+from tests.simulation.rollouts.counts import RolloutCounts, describe
 from tests.simulation.rollouts.harness import Rollouts, Twin
 from tests.simulation.rollouts.model import CANARY, ROOT, VERSION, Policy, Values, crosses_irreversible_reason
 
@@ -46,7 +46,7 @@ class AtRest:
         rollouts = self._rollouts
         for status in self._unexpired:
             if status.waves:
-                Counted(rollouts, status, self.twins).check()
+                RolloutCounts(rollouts, status, self.twins).check()
         rollouts.budgets.check_at_rest(self._unexpired)
         rollouts.last_rest_ms, rollouts.has_recent_faults = rollouts.fleet.world.now_ms, False
 

@@ -20,7 +20,7 @@ from tests.simulation.world import InvariantViolated
 _UPDATING = (rollout_pb2.ROLLOUT_STATE_RUNNING, rollout_pb2.ROLLOUT_STATE_TAIL)
 
 
-class Counted:
+class RolloutCounts:
     """How the root counts the nodes of one policy or job."""
 
     def __init__(self, rollouts: Rollouts, status: rollout_pb2.Rollout, twins: Sequence[Twin]) -> None:

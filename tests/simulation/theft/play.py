@@ -30,12 +30,12 @@ from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items
 from tests.simulation.backups import Backup
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.keys import ROOT, signer_of
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide, Replica
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.theft.attacks import POLICY, Thief
 from tests.simulation.theft.record import MOVED_NODE, THIEF, find_stolen_writes
@@ -61,7 +61,7 @@ EXCLUDED_KINDS = {"revocation", "void-since", "forgery", "collision", "retiremen
 MAX_TRIES, RETRY_MS = 200, 100
 
 
-def play_theft(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the theft of one seed, and returns its numbers. Raises `InvariantViolated`."""
     world = World(seed, verbose=verbose)
     parents, victim = world.chance.choice(THEFTS)
@@ -111,7 +111,7 @@ class _Story:
         self._suffer(thief, 2)
         self._wait_until("the end of the faults", lambda: fleet.healed)
         self._mix.faults.heal()
-        settle = partial(come_to_rest, world, fleet)
+        settle = partial(quiesce, world, fleet)
         follow_attention_items(fleet, settle)
         fleet.history.count_pairs()
 
@@ -317,7 +317,7 @@ class _Story:
             if placement is None or placement.domain != domain:
                 raise InvariantViolated("I42", f"a move to {domain} results in {placement}")
             home = domain
-        come_to_rest(self._world, fleet)
+        quiesce(self._world, fleet)
 
     def _check_writes_take_effect(self) -> None:
         """I42. All writes are made during a partition, so that none of them supersedes another."""
@@ -334,7 +334,7 @@ class _Story:
                 self._write_policy(writer, key.domain, writer.name)
             self._world.run_until(self._world.now_ms + 2 * RETRY_MS)
         self._mix.faults.heal()
-        follow_attention_items(self._fleet, partial(come_to_rest, self._world, self._fleet))
+        follow_attention_items(self._fleet, partial(quiesce, self._world, self._fleet))
         for key, path in paths.items():
             for each in path:
                 versions = sorted(w.body().version for w in leader_of(each).state.siblings(key))

@@ -31,7 +31,7 @@ TREE = {
 ON_LOOPBACK = ServerNames(dns=(), ip=("127.0.0.1", "::1"))
 
 
-def authority_below(above: IssuingCa, domain: str, at: datetime, generation: int = 0) -> IssuingCa:
+def create_child_ca(above: IssuingCa, domain: str, at: datetime, generation: int = 0) -> IssuingCa:
     """Creates the authority of a domain below another one."""
     key = new_tls_key()
     return IssuingCa(key, (above.issue_ca(key.public_key(), domain, at, generation=generation), *above.certificates))
@@ -49,7 +49,7 @@ class CertificateTree:
         self.authorities: dict[str, IssuingCa] = {}
         for domain, parent in domains.items():
             above = self.authorities[parent] if parent else self.root
-            self.authorities[domain] = authority_below(above, domain, self.made_at)
+            self.authorities[domain] = create_child_ca(above, domain, self.made_at)
 
     def leaf(
         self,

@@ -33,7 +33,7 @@ def running_app(version: str = "", configuration: Document | None = None, **fiel
     return [state]
 
 
-def app_of(spec: PolicySpec | DesiredState) -> ComponentSpec:
+def declared_app(spec: PolicySpec | DesiredState) -> ComponentSpec:
     """Returns the declared component, or an empty one. Unlike indexing, this never adds it to `spec`."""
     return spec.components.get(APP, ComponentSpec())
 

@@ -12,7 +12,7 @@ from typing import Any
 from souverix.v1.advisory_feed_pb2 import ImportAdvisoriesRequest
 
 
-def archive_of(records: Iterable[bytes]) -> bytes:
+def build_zip(records: Iterable[bytes]) -> bytes:
     """Returns a zip archive with the files 0.json, 1.json and so on."""
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
@@ -21,7 +21,7 @@ def archive_of(records: Iterable[bytes]) -> bytes:
     return file.getvalue()
 
 
-def tar_xz_of(records: Iterable[bytes]) -> bytes:
+def build_tar_xz(records: Iterable[bytes]) -> bytes:
     """Returns an archive in the format of Ubuntu's osv-all.tar.xz."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w") as archive:
@@ -35,7 +35,7 @@ def tar_xz_of(records: Iterable[bytes]) -> bytes:
     return lzma.compress(file.getvalue(), preset=0)
 
 
-async def import_at(stub: Any, content: bytes, **call: Any) -> Any:
+async def import_feed(stub: Any, content: bytes, **call: Any) -> Any:
     """Imports an archive or one record through the API."""
     pieces = (content[at : at + 500_000] for at in range(0, len(content), 500_000))
     return await stub.ImportAdvisories((ImportAdvisoriesRequest(data=p) for p in pieces), **call)

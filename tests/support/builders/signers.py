@@ -33,7 +33,7 @@ class Signer:
 
     def pinned(self, *components: str, signs_pins: bool = False) -> str:
         """Returns the signer's section of pins."""
-        return pinned(self.name, self.public_pem, *components, signs_pins=signs_pins)
+        return pin_section(self.name, self.public_pem, *components, signs_pins=signs_pins)
 
     def statement(
         self, digest: str, version: str, counter: int, component: str = "app", rollback_from: int = 0
@@ -53,7 +53,7 @@ class Signer:
         return json.dumps({"messageSignature": {"signature": encoded}}).encode()
 
 
-def pinned(name: str, public_pem: str, *components: str, signs_pins: bool = False) -> str:
+def pin_section(name: str, public_pem: str, *components: str, signs_pins: bool = False) -> str:
     """Returns the section of pins for a key."""
     return (
         f"[signers.{name}]\ncomponents = {json.dumps(components)}\nsigns_pins = {json.dumps(signs_pins)}\n"
@@ -61,7 +61,7 @@ def pinned(name: str, public_pem: str, *components: str, signs_pins: bool = Fals
     )
 
 
-def pins(*sections: str, name: str = "plant", **settings: object) -> str:
+def pins_text(*sections: str, name: str = "plant", **settings: object) -> str:
     """Returns the text of pins."""
     lines = (f"{key} = {json.dumps(value)}\n" for key, value in {"name": name, **settings}.items())
     return "".join((*lines, *sections))

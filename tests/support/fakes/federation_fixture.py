@@ -47,7 +47,9 @@ START_MS = 1_700_000_000_000
 MAX_REPLAYS = 8
 
 
-def read_on(search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Commit], reply: Any = None) -> Any:
+def continue_fork_search(
+    search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Commit], reply: Any = None
+) -> Any:
     """Continues a search of `federation.sync.fork_search`. Returns its next question to the peer, or its outcome."""
     try:
         wanted = search.send(reply)
@@ -58,7 +60,7 @@ def read_on(search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Co
     return wanted
 
 
-def genesis_of(
+def sign_test_genesis(
     root_signer: Ed25519Signer, controller: str, signer: Ed25519Signer, domain: str = ROOT
 ) -> facts_pb2.Genesis:
     """Returns the signed bootstrap record of a federation."""
@@ -288,14 +290,14 @@ class MemoryController:
 def root_controller(name: str = "global-control") -> MemoryController:
     """Returns the root's controller of a new federation, with the bootstrap record committed."""
     root = MemoryController(name, ROOT, Ed25519Signer.generate())
-    genesis = genesis_of(root.root_signer, name, root.signer)
+    genesis = sign_test_genesis(root.root_signer, name, root.signer)
     root.submit(
         lambda proposal: proposal.write(ROOT, f"domains/{ROOT}", GENESIS, genesis, principal=f"controller:{name}")
     )
     return root
 
 
-def controller_below(
+def child_controller(
     parent: MemoryController, name: str, domain: str, autonomy: authority_pb2.Autonomy | None = None
 ) -> MemoryController:
     """Returns a controller whose domain its parent has declared, after it has received that."""

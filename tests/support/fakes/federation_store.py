@@ -133,7 +133,7 @@ class MemoryStore:
         return True
 
 
-def contents(state: FederationState) -> dict[str, object]:
+def state_contents(state: FederationState) -> dict[str, object]:
     """Returns the content of a state in a form that can be compared."""
     return {
         "table": dict(state.table.items()),

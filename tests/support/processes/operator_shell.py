@@ -29,7 +29,7 @@ def read_section(page: str) -> str:
     pytest.fail(f"{path} has no section #{anchor}")
 
 
-def commands_on(page: str) -> list[str]:
+def read_shell_blocks(page: str) -> list[str]:
     """Returns the `sh` code blocks of a page, or of one section if `page` ends in `#heading-anchor`."""
     blocks = re.findall(r"^( *)```sh\n(.*?)^\1```", read_section(page), re.DOTALL | re.MULTILINE)
     assert blocks, f"{page} has no commands"
@@ -77,4 +77,4 @@ class OperatorShell:
 
     def play(self, page: str) -> str:
         """Runs all commands of a page, and returns what they print."""
-        return "".join(map(self.run, commands_on(page)))
+        return "".join(map(self.run, read_shell_blocks(page)))

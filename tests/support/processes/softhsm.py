@@ -54,7 +54,7 @@ class SoftHsm:
 
 
 @contextlib.contextmanager
-def softhsm_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
+def create_softhsm(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
     """In this process, failures are not repeated from memory, and a slow machine is no slow PKCS#11 token."""
     if not (MODULE.exists() and shutil.which("pkcs11-tool")):
         pytest.skip("needs Debian's softhsm2 and opensc")

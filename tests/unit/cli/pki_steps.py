@@ -7,19 +7,19 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
-from tests.unit.cli.scripted import Ran, ctl
+from tests.unit.cli.scripted import CliResult, ctl
 
 PASSPHRASE = "correct horse battery"
 
 
 @pytest.fixture
-def at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "secret").write_text(PASSPHRASE + "\n")
     return tmp_path
 
 
-async def pki(*arguments: str) -> Ran:
+async def pki(*arguments: str) -> CliResult:
     ran = await ctl("pki", *arguments)
     assert ran.exit_code == ExitCode.OK, ran.err
     return ran

@@ -26,7 +26,7 @@ from souverix.v1 import node_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Fail:
+class ErrorReply:
     """An answer that ends the call with a status."""
 
     code: grpc.StatusCode
@@ -58,11 +58,11 @@ class Fail:
 
 
 @dataclass(frozen=True, slots=True)
-class Silence:
+class NoReply:
     """An answer that never comes."""
 
 
-Answer = Message | Fail | Silence
+Answer = Message | ErrorReply | NoReply
 # The answers of one call: one, or those of a stream in order.
 Turn = Answer | Sequence[Answer]
 
@@ -150,9 +150,9 @@ async def _count_no_nodes(request: bytes, context: Any) -> node_pb2.CountNodesRe
 
 
 async def _give(answer: Answer, context: Any) -> Message:
-    if isinstance(answer, Silence):
+    if isinstance(answer, NoReply):
         await asyncio.Event().wait()
-    if isinstance(answer, Fail):
+    if isinstance(answer, ErrorReply):
         await context.abort_with_status(answer.status())
     if not isinstance(answer, Message):
         raise AssertionError(f"{answer} is no message")
@@ -160,7 +160,7 @@ async def _give(answer: Answer, context: Any) -> Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
+class CliResult:
     """The result of a run."""
 
     exit_code: int
@@ -168,7 +168,7 @@ class Ran:
     err: str
 
 
-async def ctl(*arguments: str) -> Ran:
+async def ctl(*arguments: str) -> CliResult:
     """Runs the command line in this process, with its output as in a pipe."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
@@ -178,10 +178,10 @@ async def ctl(*arguments: str) -> Ran:
         stream.flush()
         stream.seek(0)
         texts.append(stream.read())
-    return Ran(exit_code, *texts)
+    return CliResult(exit_code, *texts)
 
 
-def verbs_of(group: click.Group) -> dict[str, click.Command]:
+def load_verbs(group: click.Group) -> dict[str, click.Command]:
     """The verbs of a group by name, loaded as they are when they are used."""
     context = click.Context(group)
     found = {}

@@ -13,7 +13,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import attention_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 ID = "0123456789abcdef"
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
@@ -96,7 +96,7 @@ async def test_watch_shows_items_as_they_start_and_end(serve: Serve, controller:
             attention_pb2.WatchAttentionItemsResponse(changed=item()),
             attention_pb2.WatchAttentionItemsResponse(bookmark=True, resume_token="t"),
             attention_pb2.WatchAttentionItemsResponse(deleted=f"attention/{ID}"),
-            Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
+            ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
     ran = await ctl("get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller))

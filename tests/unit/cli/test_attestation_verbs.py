@@ -18,7 +18,9 @@ DIGEST = "sha256:" + "ab" * 32
 DEMANDED_S = 1_800_000_000
 
 
-def standing(state: supply_chain_pb2.IntegrityState, demand_s: int = 0) -> attestation_pb2.GetAttestationResponse:
+def attestation_response(
+    state: supply_chain_pb2.IntegrityState, demand_s: int = 0
+) -> attestation_pb2.GetAttestationResponse:
     entry = attestation_pb2.NodeAttestation(state=state, reason="R", measurements_digest=DIGEST)
     entry.registers.add(register="agent.program", value=DIGEST)
     if demand_s:
@@ -31,7 +33,7 @@ def standing(state: supply_chain_pb2.IntegrityState, demand_s: int = 0) -> attes
 
 
 async def test_failed_node_is_shown_with_its_measurements(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED))
+    controller.on(attestation_pb2.GetAttestationRequest, attestation_response(supply_chain_pb2.INTEGRITY_STATE_FAILED))
     ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     for told in ("FAILED", "agent.program", "BASELINE_MISMATCH", "souverix/node/link/link.py", "never verified"):
@@ -39,7 +41,7 @@ async def test_failed_node_is_shown_with_its_measurements(serve: Serve, controll
 
 
 async def test_updates_are_shown_with_their_changes(serve: Serve, controller: ScriptedController) -> None:
-    reply = standing(supply_chain_pb2.INTEGRITY_STATE_VERIFIED)
+    reply = attestation_response(supply_chain_pb2.INTEGRITY_STATE_VERIFIED)
     update = reply.attestation.baseline.updates.add(version="2.0", artifact="domains/z/artifacts/a")
     update.measurements.files.add(name="/opt/gateway", digest=DIGEST)
     update.measurements.registers.add(register="configuration", value=DIGEST)
@@ -63,7 +65,7 @@ async def test_attestation_request_waits_for_the_matching_verdict(
     reply = attestation_pb2.AttestNodeResponse(receipt=RECEIPT)
     reply.trigger_time.seconds = DEMANDED_S
     controller.on(attestation_pb2.AttestNodeRequest, reply)
-    controller.on(attestation_pb2.GetAttestationRequest, standing(state, demand_s))
+    controller.on(attestation_pb2.GetAttestationRequest, attestation_response(state, demand_s))
     ran = await ctl(
         "create", "attestation", "n1", "--wait", "--wait-timeout", "10ms", "--server", await serve(controller),
     )  # fmt: skip
@@ -71,7 +73,7 @@ async def test_attestation_request_waits_for_the_matching_verdict(
 
 
 async def test_the_last_measurements_are_accepted_by_their_digest(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED))
+    controller.on(attestation_pb2.GetAttestationRequest, attestation_response(supply_chain_pb2.INTEGRITY_STATE_FAILED))
     controller.on(
         attestation_pb2.AcceptMeasurementsRequest, attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT)
     )

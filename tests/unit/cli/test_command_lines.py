@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.program import program
-from tests.support.command_lines import ANY, misused
+from tests.support.command_lines import ANY, find_unknown_word
 
 ROOT = Path(__file__).resolve().parents[3]
 #: A call that mentions one of these names does not run `souverixctl`.
@@ -45,7 +45,7 @@ def test_command_lines_in_text_are_valid(place: str) -> None:
         (str(path.relative_to(ROOT)), " ".join(words))
         for path in files
         for words in lines_in(path)
-        if misused(program, words)
+        if find_unknown_word(program, words)
     ]
     assert not wrong
 
@@ -81,4 +81,4 @@ def test_arguments_in_slow_tests_are_valid() -> None:
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100
-    assert not [each for each in found if misused(program, each[2]) not in (None, "--no-such-option")]
+    assert not [each for each in found if find_unknown_word(program, each[2]) not in (None, "--no-such-option")]

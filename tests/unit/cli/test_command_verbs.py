@@ -14,13 +14,13 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import audit_pb2, command_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, Silence, ctl
+from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController, ctl
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control")
-NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
+NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND, "gone")
 
 
-def issued(total: int = 2, done: bool = False, **counts: int) -> command_pb2.Command:
+def build_command(total: int = 2, done: bool = False, **counts: int) -> command_pb2.Command:
     return command_pb2.Command(
         name="commands/c1", id="c1", deliveries=command_pb2.DeliveryCounts(**counts), target_count=total, done=done
     )
@@ -37,14 +37,14 @@ def step(number: int, state: str) -> command_pb2.WatchDeliveriesResponse:
 def script_end(controller: ScriptedController, *states: str, done: bool = True) -> None:
     """Has the controller show a command whose deliveries are in these states."""
     counts = {each.lower(): states.count(each) for each in states}
-    command = issued(len(states), done=done, **counts)
+    command = build_command(len(states), done=done, **counts)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=command))
     deliveries = [delivery(number, state) for number, state in enumerate(states, 1)]
     controller.on(command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=deliveries))
 
 
 def script_issue(controller: ScriptedController) -> None:
-    reply = command_pb2.IssueCommandResponse(command=issued(), receipt=RECEIPT)
+    reply = command_pb2.IssueCommandResponse(command=build_command(), receipt=RECEIPT)
     controller.on(command_pb2.IssueCommandRequest, reply)
 
 
@@ -96,7 +96,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     forecast = command_pb2.TargetForecast(
         domain="a1", ready_count=228, blocked_count=2, waiting_count=9, isolated_count=1
     )
-    reply = command_pb2.IssueCommandResponse(command=issued(240), forecasts=[forecast])
+    reply = command_pb2.IssueCommandResponse(command=build_command(240), forecasts=[forecast])
     controller.on(command_pb2.IssueCommandRequest, reply)
     ran = await ctl(
         "command", "ping", "--filter", "version < 2.0", "--dry-run", "--wait",
@@ -120,7 +120,7 @@ async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
         (10, "", (), ExitCode.OK, [True, False]),
         (11, "", ("--yes",), ExitCode.OK, [False]),
     ):
-        reply = command_pb2.IssueCommandResponse(command=issued(count), receipt=RECEIPT)
+        reply = command_pb2.IssueCommandResponse(command=build_command(count), receipt=RECEIPT)
         controller.on(command_pb2.IssueCommandRequest, reply)
         terminal = io.StringIO(answer)
         monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
@@ -133,7 +133,7 @@ async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
 
 
 async def test_bulk_command_lists_only_failed_nodes(serve: Serve, controller: ScriptedController) -> None:
-    reply = command_pb2.IssueCommandResponse(command=issued(12), receipt=RECEIPT)
+    reply = command_pb2.IssueCommandResponse(command=build_command(12), receipt=RECEIPT)
     controller.on(command_pb2.IssueCommandRequest, reply)
     states = ["SUCCEEDED"] * 11 + ["FAILED"]
     steps = [step(number, state) for number, state in enumerate(states)]
@@ -164,7 +164,7 @@ async def test_wait_resumes_after_a_broken_stream(serve: Serve, controller: Scri
     script_issue(controller)
     controller.on(
         command_pb2.WatchDeliveriesRequest,
-        [step(1, "SUCCEEDED"), Fail(grpc.StatusCode.UNAVAILABLE, "restart")],
+        [step(1, "SUCCEEDED"), ErrorReply(grpc.StatusCode.UNAVAILABLE, "restart")],
         [step(2, "SUCCEEDED")],
     )
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
@@ -188,7 +188,7 @@ async def test_unsuccessful_target_causes_a_nonzero_exit(serve: Serve, controlle
 
 async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
-    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), Silence()])
+    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), NoReply()])
     script_end(controller, "DISPATCHED", "PENDING", done=False)
     ran = await ctl(
         "command", "ping", "n1", "n2", "--wait", "--wait-timeout", "300ms",
@@ -200,7 +200,7 @@ async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> N
 
 
 async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
-    reply = command_pb2.CancelCommandResponse(command=issued(cancelled=1, dispatched=1), receipt=RECEIPT)
+    reply = command_pb2.CancelCommandResponse(command=build_command(cancelled=1, dispatched=1), receipt=RECEIPT)
     controller.on(command_pb2.CancelCommandRequest, reply)
     ran = await ctl("command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
@@ -211,7 +211,7 @@ async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedControll
 
 async def test_cancelled_command_shows_reason_user_and_time(serve: Serve, controller: ScriptedController) -> None:
     script_end(controller, "CANCELLED")
-    stopped = issued(1, done=True, cancelled=1)
+    stopped = build_command(1, done=True, cancelled=1)
     stopped.cancel_requested = True
     stopped.cancel_reason = "wrong zone"
     stopped.cancel_principal = "user:bob"
@@ -253,7 +253,7 @@ async def test_watch_exits_when_the_command_finishes(serve: Serve, controller: S
 async def test_watch_restarts_if_it_expires_during_its_initial_state(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    expired = Fail(grpc.StatusCode.OUT_OF_RANGE, "a domain was retired", "RESUME_TOKEN_EXPIRED")
+    expired = ErrorReply(grpc.StatusCode.OUT_OF_RANGE, "a domain was retired", "RESUME_TOKEN_EXPIRED")
     first_node = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
     controller.on(node_pb2.WatchNodesRequest, [first_node, expired], NOT_FOUND)
 
@@ -268,9 +268,9 @@ async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedCo
         [
             node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1")),
             node_pb2.WatchNodesResponse(bookmark=True, resume_token="t1"),
-            Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, "too slow"),
+            ErrorReply(grpc.StatusCode.RESOURCE_EXHAUSTED, "too slow"),
         ],
-        Fail(grpc.StatusCode.OUT_OF_RANGE, "compacted"),
+        ErrorReply(grpc.StatusCode.OUT_OF_RANGE, "compacted"),
         [node_pb2.WatchNodesResponse(bookmark=True), node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n2"))],
         NOT_FOUND,
     )

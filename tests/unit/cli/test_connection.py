@@ -17,9 +17,9 @@ from souverix.v1 import controller_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, Silence, ctl
+from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController, ctl
 
-UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down")
+UNAVAILABLE = ErrorReply(grpc.StatusCode.UNAVAILABLE, "link is down")
 CREATED = policy_pb2.CreatePolicyResponse(
     policy=policy_pb2.Policy(id="p1", domain="a1", etag="e1"),
     receipt=WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "region-a"]),
@@ -43,7 +43,7 @@ async def test_next_address_is_tried_when_the_connection_is_refused(
 async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: Serve) -> None:
     standby, leader = ScriptedController(), ScriptedController()
     standby.on(
-        policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_LEADER")
+        policy_pb2.CreatePolicyRequest, ErrorReply(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_LEADER")
     )
     leader.on(policy_pb2.CreatePolicyRequest, CREATED)
     servers = f"{await serve(standby)},{await serve(leader)}"
@@ -76,7 +76,7 @@ async def test_two_invocations_have_two_request_ids(serve: Serve, controller: Sc
 async def test_timed_out_write_is_retried_once_with_the_same_request_id(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    controller.on(policy_pb2.CreatePolicyRequest, Silence())
+    controller.on(policy_pb2.CreatePolicyRequest, NoReply())
     ran = await ctl("--server", await serve(controller), "--timeout", "200ms", *CREATE)
     assert ran.exit_code == ExitCode.TIMEOUT
     first, second = controller.requests(policy_pb2.CreatePolicyRequest)
@@ -85,7 +85,7 @@ async def test_timed_out_write_is_retried_once_with_the_same_request_id(
 
 
 async def test_timed_out_read_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(policy_pb2.GetPolicyRequest, Silence())
+    controller.on(policy_pb2.GetPolicyRequest, NoReply())
     address = await serve(controller)
     ran = await ctl("get", "policy", "a1/p1", "--server", address, "--timeout", "200ms")
     assert ran.exit_code == ExitCode.TIMEOUT
@@ -115,7 +115,7 @@ def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_only_uncertain_outcomes_are_reported_as_unknown(
     serve: Serve, controller: ScriptedController, reason: str, known: bool
 ) -> None:
-    fail = Fail(grpc.StatusCode.UNAVAILABLE, "as scripted", reason=reason)
+    fail = ErrorReply(grpc.StatusCode.UNAVAILABLE, "as scripted", reason=reason)
     controller.on(policy_pb2.CreatePolicyRequest, fail)
     ran = await ctl("--server", await serve(controller), *CREATE)
     assert f"reason: {reason}" in ran.err
@@ -135,7 +135,7 @@ async def test_only_uncertain_outcomes_are_reported_as_unknown(
 async def test_server_error_does_not_suggest_checking_connectivity(
     serve: Serve, controller: ScriptedController, code: grpc.StatusCode, reason: str, advice: str
 ) -> None:
-    controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted", reason=reason))
+    controller.on(controller_pb2.ListPeersRequest, ErrorReply(code, "as scripted", reason=reason))
     ran = await ctl("get", "peers", "--server", await serve(controller))
     assert advice in " ".join(ran.err.split())
     assert "check that a controller is listening" not in ran.err
@@ -146,18 +146,20 @@ async def test_server_error_does_not_suggest_checking_connectivity(
 async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    lost = Fail(grpc.StatusCode.UNAVAILABLE, "no answer came", reason="OUTCOME_UNKNOWN")
+    lost = ErrorReply(grpc.StatusCode.UNAVAILABLE, "no answer came", reason="OUTCOME_UNKNOWN")
     controller.on(policy_pb2.CreatePolicyRequest, lost)
     standby = ScriptedController()
-    standby.on(policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER"))
+    standby.on(
+        policy_pb2.CreatePolicyRequest, ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER")
+    )
     ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
     assert "error: UNAVAILABLE: no answer came" in ran.err
     assert "may or may not have been applied" in ran.err
 
 
 async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(serve: Serve, controller: ScriptedController) -> None:
-    lost = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
-    controller.on(policy_pb2.CreatePolicyRequest, lost, Fail(grpc.StatusCode.FAILED_PRECONDITION))
+    lost = ErrorReply(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
+    controller.on(policy_pb2.CreatePolicyRequest, lost, ErrorReply(grpc.StatusCode.FAILED_PRECONDITION))
     ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
     assert ran.exit_code == ExitCode.UNAVAILABLE
     assert "may or may not have been applied" in ran.err
@@ -188,7 +190,7 @@ async def test_intentionally_closed_link_is_not_reported_as_down(serve: Serve, c
 
 
 async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken"))
+    controller.on(policy_pb2.CreatePolicyRequest, ErrorReply(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken"))
     other = ScriptedController()
     other.on(policy_pb2.CreatePolicyRequest, CREATED)
     ran = await ctl("--server", f"{await serve(controller)},{await serve(other)}", *CREATE)
@@ -215,7 +217,7 @@ async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedContro
 async def test_each_status_has_its_exit_code_and_a_next_step(
     serve: Serve, controller: ScriptedController, code: grpc.StatusCode, exit_code: int
 ) -> None:
-    controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted"))
+    controller.on(controller_pb2.ListPeersRequest, ErrorReply(code, "as scripted"))
     ran = await ctl("get", "peers", "--server", await serve(controller))
     assert ran.exit_code == exit_code
     assert ran.out == ""
@@ -231,7 +233,7 @@ async def test_error_shows_reason_metadata_violations_and_server_hint(
 ) -> None:
     controller.on(
         controller_pb2.ListPeersRequest,
-        Fail(
+        ErrorReply(
             grpc.StatusCode.FAILED_PRECONDITION,
             "region-a decides",
             reason="NOT_MASTER_OF_RECORD",
@@ -255,7 +257,7 @@ async def test_rejected_field_is_reported_once_by_its_option_name(serve: Serve, 
     message = "durable_at 'mars' is not on the path"
     controller.on(
         node_pb2.MoveNodeRequest,
-        Fail(
+        ErrorReply(
             grpc.StatusCode.INVALID_ARGUMENT,
             message,
             reason="INVALID_WRITE",
@@ -327,7 +329,7 @@ async def test_missing_server_explains_how_to_configure_one() -> None:
 
 
 @contextlib.asynccontextmanager
-async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator[str]:
+async def run_empty_server(credentials: grpc.ServerCredentials | None) -> AsyncIterator[str]:
     """A server without services, by TLS or in plaintext."""
     server = grpc.aio.server()
     nowhere = "127.0.0.1:0"
@@ -341,7 +343,7 @@ async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator
 
 async def test_missing_client_certificate_is_reported(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     held = ReloadedCredentials(certificate_tree.controller("region-a"))
-    async with listening(ListenerTls(held).credentials()) as address:
+    async with run_empty_server(ListenerTls(held).credentials()) as address:
         forgotten = await ctl(*CREATE, "--server", address)
         stranger = CertificateTree(tmp_path).leaf("region-a", Kind.USER, "alice")
         disbelieved = await ctl(*CREATE, "--server", address, "--tls", str(stranger.certificate.parent))
@@ -354,7 +356,7 @@ async def test_missing_client_certificate_is_reported(certificate_tree: Certific
 
 async def test_tls_connection_to_a_plaintext_server_is_diagnosed(certificate_tree: CertificateTree) -> None:
     files = certificate_tree.leaf("region-a", Kind.USER, "alice")
-    async with listening(None) as address:
+    async with run_empty_server(None) as address:
         ran = await ctl(*CREATE, "--server", address, "--tls", str(files.certificate.parent))
     assert ran.exit_code == ExitCode.UNAVAILABLE
     assert "does not use TLS: remove --tls" in ran.err

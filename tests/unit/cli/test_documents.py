@@ -24,42 +24,42 @@ from souverix.v1.node_pb2 import Node
 from souverix.v1.policy_pb2 import Policy, PolicySpec
 
 
-def written(path: Path, text: str) -> str:
+def write_file(path: Path, text: str) -> str:
     path.write_text(text, encoding="utf-8")
     return str(path)
 
 
-def edited(assignments: list[str], present: Struct | None = None) -> Struct:
+def apply_edits(assignments: list[str], present: Struct | None = None) -> Struct:
     document = present or Struct()
     edit_configuration(document, assignments)
     return document
 
 
 def test_assignments_build_a_nested_document() -> None:
-    document = edited(["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
+    document = apply_edits(["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
     assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}, "on": True, "x": "a=b"}
 
 
 def test_assignments_preserve_other_fields_of_the_existing_document() -> None:
     present = Struct()
     present.update({"stir": {"mode": "observe", "level": 3}})
-    document = edited(["stir.mode=enforce"], present)
+    document = apply_edits(["stir.mode=enforce"], present)
     assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}}
 
 
 @pytest.mark.parametrize("assignments", [["a=1", "a=true"], ["a=[0]", "a=[false]"], ["a.b.c=1", "a=2"]])
 def test_an_assignment_cannot_discard_an_earlier_assignment(assignments: list[str]) -> None:
     with pytest.raises(BadInput):
-        edited(assignments)
+        apply_edits(assignments)
 
 
 def test_an_assignment_can_extend_or_repeat_an_earlier_assignment() -> None:
-    document = edited(["ab.c=1", 'a={"b": 1}', "a.c=2", "a.c=2"])
+    document = apply_edits(["ab.c=1", 'a={"b": 1}', "a.c=2", "a.c=2"])
     assert MessageToDict(document) == {"ab": {"c": 1.0}, "a": {"b": 1.0, "c": 2.0}}
 
 
 def test_a_date_in_a_file_stays_a_string(tmp_path: Path) -> None:
-    document = read_configuration(written(tmp_path / "c.yaml", "new: 2026-02-27\n"))
+    document = read_configuration(write_file(tmp_path / "c.yaml", "new: 2026-02-27\n"))
     assert MessageToDict(document) == {"new": "2026-02-27"}
 
 
@@ -68,7 +68,7 @@ def test_invalid_assignments_are_rejected(assignment: str) -> None:
     present = Struct()
     present.update({"a": 5})
     with pytest.raises(BadInput):
-        edited([assignment], present)
+        apply_edits([assignment], present)
 
 
 @pytest.mark.parametrize(
@@ -85,14 +85,14 @@ def test_invalid_assignments_are_rejected(assignment: str) -> None:
 )
 def test_invalid_document_files_are_rejected(tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(BadInput, match=cause):
-        read_document(written(tmp_path / "bad.yaml", text))
+        read_document(write_file(tmp_path / "bad.yaml", text))
 
 
 def test_missing_oversized_or_binary_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FilesUnusable, match="failed to read"):
         read_document(str(tmp_path / "none.yaml"))
     with pytest.raises(FilesUnusable, match="exceeds the size limit"):
-        read_document(written(tmp_path / "big.yaml", "#" * (MAX_INPUT_BYTES + 1)))
+        read_document(write_file(tmp_path / "big.yaml", "#" * (MAX_INPUT_BYTES + 1)))
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
     with pytest.raises(BadInput, match="UTF-8"):
         read_document(str(tmp_path / "binary"))
@@ -108,12 +108,12 @@ def test_missing_oversized_or_binary_file_is_rejected(tmp_path: Path) -> None:
     ],
 )
 def test_input_can_be_a_spec_a_resource_or_a_printed_response(tmp_path: Path, text: str) -> None:
-    resource = read_resource(written(tmp_path / "p.yaml", text), "policy", Policy)
+    resource = read_resource(write_file(tmp_path / "p.yaml", text), "policy", Policy)
     assert resource.spec == PolicySpec(version="v1")
 
 
 def test_unknown_field_outside_the_spec_is_rejected(tmp_path: Path) -> None:
-    file = written(tmp_path / "n.yaml", "spec: {zone: north}\ndesiredStat: {targetVersion: v1}\n")
+    file = write_file(tmp_path / "n.yaml", "spec: {zone: north}\ndesiredStat: {targetVersion: v1}\n")
     with pytest.raises(BadInput, match="desiredStat"):
         read_resource(file, "node", Node)
 
@@ -146,7 +146,7 @@ PLAIN_TEXT = ["off", "no", "Yes", "on", "y", "0755", "0x1F", "02:00", "1_000", "
 
 @pytest.mark.parametrize("text", PLAIN_TEXT)
 def test_assignment_value_is_a_string_unless_it_is_json(text: str) -> None:
-    document = edited([f"a={text}"])
+    document = apply_edits([f"a={text}"])
     assert MessageToDict(document) == {"a": text}
 
 
@@ -156,7 +156,7 @@ def test_assignment_value_is_a_string_unless_it_is_json(text: str) -> None:
      ('{"b": {"c": "d"}}', {"b": {"c": "d"}}), ('"1.10"', "1.10")],
 )  # fmt: skip
 def test_assignment_value_can_be_json(text: str, value: object) -> None:
-    document = edited([f"a={text}"])
+    document = apply_edits([f"a={text}"])
     assert MessageToDict(document) == {"a": value}
 
 
@@ -166,14 +166,14 @@ def test_assignment_value_can_be_json(text: str, value: object) -> None:
 )  # fmt: skip
 def test_lossy_value_is_rejected_with_a_quoting_hint(text: str) -> None:
     with pytest.raises(BadInput) as caught:
-        edited([f"a={text}"])
+        apply_edits([f"a={text}"])
     quoted = caught.value.next_step.partition("'")[2].removesuffix("'")
-    document = edited([f"a={quoted}"])
+    document = apply_edits([f"a={quoted}"])
     assert MessageToDict(document) == {"a": text}
 
 
 def test_unquoted_scalars_are_strings_unless_valid_json(tmp_path: Path) -> None:
-    file = written(
+    file = write_file(
         tmp_path / "c.yaml", "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n"
     )
     assert read_document(file) == {
@@ -183,18 +183,18 @@ def test_unquoted_scalars_are_strings_unless_valid_json(tmp_path: Path) -> None:
 
 
 def test_a_json_file_is_read_as_json(tmp_path: Path) -> None:
-    file = written(tmp_path / "c.json", '{"a": "\\ud83d\\ude00", "b": 1E2, "c": "off"}')
+    file = write_file(tmp_path / "c.json", '{"a": "\\ud83d\\ude00", "b": 1E2, "c": "off"}')
     assert read_document(file) == {"a": "😀", "b": 100.0, "c": "off"}
 
 
 @pytest.mark.parametrize("text", ["a: 9007199254740993\n", '{"a": 9007199254740993}', '{"a": 1, "a": 2}'])
 def test_file_with_lossy_values_is_rejected(tmp_path: Path, text: str) -> None:
     with pytest.raises(BadInput):
-        read_document(written(tmp_path / "c", text))
+        read_document(write_file(tmp_path / "c", text))
 
 
 @pytest.mark.parametrize("text", [*PLAIN_TEXT, "true", "null", "3", "1e3", "1.5E7", "1.0", "~", "<<"])
 def test_strings_round_trip_through_yaml_output(tmp_path: Path, text: str) -> None:
     printed = write_yaml({"a": text})
-    assert read_document(written(tmp_path / "c.yaml", printed)) == {"a": text}
+    assert read_document(write_file(tmp_path / "c.yaml", printed)) == {"a": text}
     assert yaml.safe_load(printed) == {"a": text}

@@ -45,7 +45,7 @@ policy:
 """
 
 
-def published(domain: str = ZONE) -> secret_pb2.SecretKey:
+def secret_key_message(domain: str = ZONE) -> secret_pb2.SecretKey:
     public = KEY.public_key()
     return secret_pb2.SecretKey(
         name=f"{domain}/{'0' * 16}/{encryption_key_id(public)}", key={"public_key": public.public_bytes_raw()}
@@ -54,7 +54,7 @@ def published(domain: str = ZONE) -> secret_pb2.SecretKey:
 
 @pytest.fixture
 async def server(serve: Serve, controller: ScriptedController) -> tuple[str, str]:
-    controller.on(secret_pb2.RequestSecretKeyRequest, secret_pb2.RequestSecretKeyResponse(key=published()))
+    controller.on(secret_pb2.RequestSecretKeyRequest, secret_pb2.RequestSecretKeyResponse(key=secret_key_message()))
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
     return "--server", await serve(controller)
 
@@ -106,7 +106,7 @@ async def test_options_and_files_set_secrets_for_named_components(
 
 def test_upstream_controller_cannot_substitute_its_own_key(certificate_tree: CertificateTree) -> None:
     def encrypt(signer: str, kind: Kind = Kind.CONTROLLER, of: str = ZONE, holder: str = "") -> str:
-        key, files = published(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
+        key, files = secret_key_message(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
         key.key.CopyFrom(endorse_key(key.key.public_key, build_domain_key_message(key), files.read()))
         reply = SimpleNamespace(
             key=key, domains=[], HasField=bool, domain=SimpleNamespace(path=["global", "region-a", ZONE])

@@ -15,7 +15,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, reads_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
 HEAT = domain_pb2.ListDomainsResponse(
@@ -49,7 +49,7 @@ def twin(id: str, score: float) -> node_pb2.Node:
     return node_pb2.Node(name=f"nodes/{id}", id=id, domain="a1", etag="e1", drift=found)
 
 
-def detailed() -> node_pb2.Node:
+def node_with_drift_details() -> node_pb2.Node:
     found = twin("n1", 4)
     found.drift.version_drifts.add(
         desired="1.4.7", actual="1.4.6", severity=drift_pb2.DRIFT_SEVERITY_MEDIUM,
@@ -122,7 +122,7 @@ async def test_all_domains_are_shown_by_default_and_structured_output_is_one_doc
 async def test_violation_of_the_active_policy_is_not_shown_as_a_version_mismatch(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    found = detailed()
+    found = node_with_drift_details()
     found.drift.policy_drift.actual_policy = "base"
     found.drift.policy_drift.actual_version = "v2.1"
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=found))
@@ -133,8 +133,8 @@ async def test_violation_of_the_active_policy_is_not_shown_as_a_version_mismatch
 
 
 async def test_a_node_is_shown_field_by_field(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
-    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=detailed()))
+    controller.on(domain_pb2.ListDomainsRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_with_drift_details()))
     address = await serve(controller)
     ran = await ctl("get", "drift", "n1", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -156,7 +156,7 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
 
 
 async def test_explicit_domain_name_is_not_looked_up_as_a_node(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
+    controller.on(domain_pb2.ListDomainsRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
     ran = await ctl("get", "drift", "domains/gone", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == "gone"
@@ -171,7 +171,7 @@ async def test_watch_shows_drift_appearing_and_clearing(serve: Serve, controller
             node_pb2.WatchNodesResponse(changed=twin("n2", 3)),
             node_pb2.WatchNodesResponse(bookmark=True, resume_token="t"),
             node_pb2.WatchNodesResponse(deleted="nodes/n2", cause=healed),
-            Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
+            ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
     ran = await ctl("get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller))
@@ -185,7 +185,7 @@ async def test_watch_shows_drift_appearing_and_clearing(serve: Serve, controller
 async def test_one_node_can_be_watched(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin("n1", 1)))
     step = node_pb2.WatchNodesResponse(changed=twin("n1", 5))
-    controller.on(node_pb2.WatchNodesRequest, [step, Fail(grpc.StatusCode.PERMISSION_DENIED)])
+    controller.on(node_pb2.WatchNodesRequest, [step, ErrorReply(grpc.StatusCode.PERMISSION_DENIED)])
     ran = await ctl("get", "drift", "nodes/n1", "--watch", "--server", await serve(controller))
     assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "5"]
     assert controller.requests(node_pb2.WatchNodesRequest)[0].filter == "id = n1"

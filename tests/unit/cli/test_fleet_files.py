@@ -18,11 +18,11 @@ from souverix.manual_changes import OWNER_LABEL
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
 UPDATED = policy_pb2.UpdatePolicyResponse(receipt=RECEIPT)
-NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND)
+NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND)
 
 
 def policy(name: str = "base", **spec: object) -> policy_pb2.GetPolicyResponse:
@@ -33,13 +33,13 @@ def policy(name: str = "base", **spec: object) -> policy_pb2.GetPolicyResponse:
     return policy_pb2.GetPolicyResponse(policy=held)
 
 
-def written(directory: Path, *documents: object) -> str:
+def write_documents(directory: Path, *documents: object) -> str:
     """Writes documents to one file, and returns its directory."""
     (directory / "fleet.yaml").write_text(yaml.safe_dump_all(documents))
     return str(directory)
 
 
-def declared(name: str = "base", **spec: object) -> dict[str, object]:
+def policy_document(name: str = "base", **spec: object) -> dict[str, object]:
     return {"policy": {"name": f"a1/{name}", "spec": spec}}
 
 
@@ -50,7 +50,7 @@ async def test_a_policy_document_replaces_the_whole_spec(
     controller.on(policy_pb2.PreviewPolicyRequest, policy_pb2.PreviewPolicyResponse())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
-    fleet = written(tmp_path, declared("base", **spec))
+    fleet = write_documents(tmp_path, policy_document("base", **spec))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert sorted(ran.out.splitlines()) == [
         "    plan: changes no nodes",
@@ -74,7 +74,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=RECEIPT))
     document = {"name": "n1", "spec": {"tags": None}, "desiredState": {"constraints": {"minBatteryPct": 30}}}
-    await ctl("apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller))
+    await ctl("apply", "-f", write_documents(tmp_path, {"node": document}), "--server", await serve(controller))
     (request,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert request.update_mask.paths == ["desired_state.constraints.min_battery_pct", "spec.tags"]
     assert request.node.desired_state.constraints == node_pb2.Constraints(min_battery_pct=30, requires_online=True)
@@ -82,7 +82,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
 
 
 def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: Path) -> None:
-    written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
+    write_documents(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
     _, (declaration,) = read_declarations([tmp_path])
     current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
     assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(pin_successions=[b"a", b"b"])
@@ -112,9 +112,9 @@ async def test_rejected_resource_does_not_block_the_others(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"), policy("p2"))
-    changed_meanwhile = Fail(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
+    changed_meanwhile = ErrorReply(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
     controller.on(policy_pb2.UpdatePolicyRequest, changed_meanwhile, UPDATED)
-    fleet = written(tmp_path, declared("p1", version="v1"), declared("p2", version="v1"))
+    fleet = write_documents(tmp_path, policy_document("p1", version="v1"), policy_document("p2", version="v1"))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.FAILED
     sent = controller.requests(policy_pb2.UpdatePolicyRequest)
@@ -128,8 +128,8 @@ async def test_unknown_outcome_is_not_reported_as_unapplied(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"))
-    controller.on(policy_pb2.UpdatePolicyRequest, Fail(grpc.StatusCode.INTERNAL))
-    fleet = written(tmp_path, declared("p1", version="v1"))
+    controller.on(policy_pb2.UpdatePolicyRequest, ErrorReply(grpc.StatusCode.INTERNAL))
+    fleet = write_documents(tmp_path, policy_document("p1", version="v1"))
     ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
     assert "outcome unknown: change policy a1/p1" in ran.err
     assert "1 of 1 change may not have been applied" in ran.err
@@ -142,10 +142,10 @@ async def test_domains_are_created_under_their_parents_and_before_their_resource
         controller.on(getattr(module, f"Get{kind}Request"), NOT_FOUND)
         reply = getattr(module, f"Create{kind}Response")(receipt=RECEIPT)
         controller.on(getattr(module, f"Create{kind}Request"), reply)
-    fleet = written(
+    fleet = write_documents(
         tmp_path,
         {"node": {"name": "n1", "domain": "a1", "desiredState": {"policy": "base"}}},
-        declared(),
+        policy_document(),
         {"domain": {"name": "a1", "spec": {"parent": "region"}}},
         {"domain": {"name": "region", "spec": {"parent": "global"}}},
         {"owner": "team"},
@@ -174,9 +174,9 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     controller.on(rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout={"complete": True}))
     address = await serve(controller)
-    unchanged = written(tmp_path, declared(version="v1", labels={"a": "b"}))
+    unchanged = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}))
     assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
-    fleet = written(tmp_path, declared(version="v1", labels={"a": "b"}), {"owner": "edge"})
+    fleet = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}), {"owner": "edge"})
     refused = await ctl("apply", "-f", fleet, "--server", address)
     assert refused.exit_code == ExitCode.FAILED
     assert "fleet.yaml, document 1: the resource is owned by core" in refused.err
@@ -191,7 +191,7 @@ async def test_files_without_an_owner_prune_nothing(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     address = await serve(controller)
-    ran = await ctl("apply", "--prune", "-f", written(tmp_path, declared()), "--server", address)
+    ran = await ctl("apply", "--prune", "-f", write_documents(tmp_path, policy_document()), "--server", address)
     assert ran.exit_code == ExitCode.USAGE
     assert "requires the files to declare an owner" in ran.err
 
@@ -201,7 +201,7 @@ async def test_a_node_in_another_domain_is_not_moved(
 ) -> None:
     node = node_pb2.Node(name="nodes/n1", id="n1", domain="a2")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
-    fleet = written(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
+    fleet = write_documents(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
     address = await serve(controller)
     shown = await ctl("diff", "-f", fleet, "--server", address)
     assert shown.exit_code == ExitCode.DIFFERENT
@@ -222,7 +222,7 @@ async def test_terminal_prompts_before_the_first_change(
     controller.on(policy_pb2.GetPolicyRequest, policy())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     address = await serve(controller)
-    fleet = written(tmp_path, declared(version="v1"))
+    fleet = write_documents(tmp_path, policy_document(version="v1"))
     for answer, options, code, count in (
         ("n\n", (), ExitCode.INTERRUPTED, 0),
         ("y\n", (), ExitCode.OK, 1),

@@ -20,7 +20,7 @@ from souverix.cli.session import Verb
 from souverix.v1 import domain_pb2, history_pb2, node_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl, verbs_of
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl, load_verbs
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
 NODE = node_pb2.Node(name="nodes/n1", id="n1", domain="a1", etag="e2")
@@ -256,7 +256,7 @@ async def test_document_update_is_retried_after_a_concurrent_write(
     first, second = node_pb2.Node(id="n1", etag="e1"), node_pb2.Node(id="n1", etag="e2")
     second.desired_state.components["app"].configuration.update({"by": "others"})
     controller.on(node_pb2.GetNodeRequest, *(node_pb2.GetNodeResponse(node=each) for each in (first, second)))
-    changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
+    changed = ErrorReply(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     done = node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
     controller.on(node_pb2.UpdateNodeRequest, changed, done)
     change = ("set", "desired-state", "n1", "--config", "app:a=1", "--server", await serve(controller))
@@ -278,7 +278,7 @@ async def test_a_retried_write_keeps_the_document_from_stdin(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a: 1")))
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=NODE))
-    changed = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
+    changed = ErrorReply(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     controller.on(node_pb2.UpdateNodeRequest, changed, node_pb2.UpdateNodeResponse(node=NODE))
 
     await ctl("set", "desired-state", "n1", "--config-file", "app=-", "--server", await serve(controller))
@@ -390,7 +390,7 @@ async def test_validate_only_does_not_wait_for_durability(serve: Serve, controll
 
 def test_every_verb_that_waits_for_durability_reports_a_timeout() -> None:
     def verbs(group: click.Group) -> Iterator[click.Command]:
-        for command in verbs_of(group).values():
+        for command in load_verbs(group).values():
             if isinstance(command, click.Group):
                 yield from verbs(command)
             else:

@@ -10,7 +10,7 @@ import pytest
 from souverix.cli import suggestions, verbs
 from souverix.cli.kinds import KINDS
 from souverix.cli.program import program
-from tests.support.command_lines import misused
+from tests.support.command_lines import find_unknown_word
 from tests.unit.cli.scripted import ctl
 from tools.docs.commands import contexts
 
@@ -104,7 +104,7 @@ def test_reads_include_subdomains_by_default_and_writes_do_not() -> None:
 def test_every_suggested_command_exists() -> None:
     assert set(suggestions.ACTIONS.values()) <= COMMANDS.keys()
     for line in suggestions.EQUIVALENTS.values():
-        assert misused(program, line.split()) is None, line
+        assert find_unknown_word(program, line.split()) is None, line
 
 
 async def test_an_option_is_suggested_only_where_it_exists() -> None:

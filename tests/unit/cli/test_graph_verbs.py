@@ -15,7 +15,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
 HOSTILE = 'x"];\n"evil" -> "y\\'
@@ -80,7 +80,7 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
 
 
 async def test_bare_name_resolves_to_a_domain_before_a_node(controller: ScriptedController, serve: Serve) -> None:
-    missing = Fail(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
+    missing = ErrorReply(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
     controller.on(graph_pb2.GetGraphRequest, missing, answer())
     ran = await ctl("get", "graph", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
@@ -158,7 +158,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
             *(_step(edge=each) for each in again.edges[:1]),
             _level("t3"),
         ],
-        Fail(grpc.StatusCode.PERMISSION_DENIED),
+        ErrorReply(grpc.StatusCode.PERMISSION_DENIED),
     )
     ran = await ctl("get", "graph", "a1", "--watch", "--server", await serve(controller))
     lines = ran.out.splitlines()
@@ -212,7 +212,7 @@ async def test_paths_are_shown_edge_by_edge(controller: ScriptedController, serv
     assert (getattr(request, "from"), request.to) == ("nodes/n1", "nodes/n2")
 
 
-def declared() -> graph_pb2.Relationship:
+def build_relationship() -> graph_pb2.Relationship:
     return graph_pb2.Relationship(
         name="domains/a1/relationships/r1",
         id="r1",
@@ -227,7 +227,7 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
 ) -> None:
     controller.on(
         graph_pb2.CreateRelationshipRequest,
-        graph_pb2.CreateRelationshipResponse(relationship=declared(), receipt=RECEIPT),
+        graph_pb2.CreateRelationshipResponse(relationship=build_relationship(), receipt=RECEIPT),
     )
     ran = await ctl(
         "create", "relationship", "nodes/n1", "domains/c1", "--type", "member", "--id", "r1",
@@ -236,7 +236,7 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
     assert ran.exit_code == ExitCode.OK
     assert "relationship a1/r1 created" in ran.out
     (request,) = controller.requests(graph_pb2.CreateRelationshipRequest)
-    assert request.spec == declared().spec
+    assert request.spec == build_relationship().spec
     assert request.relationship_id == "r1"
     assert request.request_id
 
@@ -244,7 +244,7 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
 async def test_update_mask_lists_the_changed_fields(controller: ScriptedController, serve: Serve) -> None:
     controller.on(
         graph_pb2.UpdateRelationshipRequest,
-        graph_pb2.UpdateRelationshipResponse(relationship=declared(), receipt=RECEIPT),
+        graph_pb2.UpdateRelationshipResponse(relationship=build_relationship(), receipt=RECEIPT),
     )
     address = await serve(controller)
     ran = await ctl("set", "relationship", "a1/r1", "--description", "", "--etag", "e0", "--server", address)
@@ -260,13 +260,15 @@ async def test_update_mask_lists_the_changed_fields(controller: ScriptedControll
 
 
 async def test_relationships_are_listed_watched_and_deleted(controller: ScriptedController, serve: Serve) -> None:
-    controller.on(graph_pb2.ListRelationshipsRequest, graph_pb2.ListRelationshipsResponse(relationships=[declared()]))
+    controller.on(
+        graph_pb2.ListRelationshipsRequest, graph_pb2.ListRelationshipsResponse(relationships=[build_relationship()])
+    )
     controller.on(
         graph_pb2.WatchRelationshipsRequest,
         [
-            graph_pb2.WatchRelationshipsResponse(changed=declared()),
+            graph_pb2.WatchRelationshipsResponse(changed=build_relationship()),
             graph_pb2.WatchRelationshipsResponse(deleted="domains/a1/relationships/r1"),
-            Fail(grpc.StatusCode.PERMISSION_DENIED),
+            ErrorReply(grpc.StatusCode.PERMISSION_DENIED),
         ],
     )
     controller.on(graph_pb2.DeleteRelationshipRequest, graph_pb2.DeleteRelationshipResponse(receipt=RECEIPT))

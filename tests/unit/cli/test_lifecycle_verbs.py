@@ -15,7 +15,7 @@ from souverix.formatting import enum_field_name
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, history_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
@@ -26,14 +26,14 @@ def ago(seconds: int) -> Timestamp:
     return Timestamp(seconds=int(time.time()) - seconds)
 
 
-def moved(phase: str, state: str = "") -> node_pb2.TransitionNodeResponse:
+def transition_response(phase: str, state: str = "") -> node_pb2.TransitionNodeResponse:
     entered = lifecycle_pb2.LifecycleState(phase=f"LIFECYCLE_PHASE_{phase}", state=state)
     node = node_pb2.Node(id="n1", etag="e2", lifecycle=entered)
     return node_pb2.TransitionNodeResponse(node=node, receipt=RECEIPT)
 
 
 async def test_maintenance_is_entered_with_an_end_time(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(node_pb2.TransitionNodeRequest, moved("UPDATING", "MAINTENANCE_SCHEDULED"))
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("UPDATING", "MAINTENANCE_SCHEDULED"))
     ran = await ctl(
         "set", "lifecycle", "n1", "enter-maintenance", "--duration", "4h", "--reason", "new fan",
         "--server", await serve(controller),
@@ -47,7 +47,7 @@ async def test_maintenance_is_entered_with_an_end_time(serve: Serve, controller:
 
 
 async def test_a_checklist_step_and_new_hardware_are_sent(serve: Serve, controller: ScriptedController) -> None:
-    controller.on(node_pb2.TransitionNodeRequest, moved("PROVISIONING"))
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("PROVISIONING"))
     address = await serve(controller)
     await ctl(
         "set", "lifecycle", "n1", "confirm-decommission-step", "--step", "data-exported", "--server", address,
@@ -67,15 +67,15 @@ async def test_bulk_transition_applies_to_matching_nodes_and_lists_rejections(
 ) -> None:
     nodes = [node_pb2.Node(id=f"n{n}", name=f"nodes/n{n}", domain="a1") for n in (1, 2)]
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
-    refused = Fail(grpc.StatusCode.FAILED_PRECONDITION, "it is retired")
-    controller.on(node_pb2.TransitionNodeRequest, moved("QUARANTINED"), refused)
+    refused = ErrorReply(grpc.StatusCode.FAILED_PRECONDITION, "it is retired")
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), refused)
     address = await serve(controller)
     asked = ("set", "lifecycle", "quarantine", "--filter", "version = 1.4", "--server", address)
     trial = await ctl(*asked, "--dry-run")
     assert "nothing was changed" in trial.err
     assert all(each.validate_only for each in controller.requests(node_pb2.TransitionNodeRequest))
     controller.calls.clear()
-    controller.on(node_pb2.TransitionNodeRequest, moved("QUARANTINED"), refused)
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), refused)
     ran = await ctl(*asked, "-o", "json")
     assert (ran.exit_code, json.loads(ran.out)["domains"]) == (ExitCode.FAILED, {"a1": 2})
     assert list(json.loads(ran.out)["rejected"]) == ["n2"]
@@ -85,7 +85,7 @@ async def test_bulk_transition_applies_to_matching_nodes_and_lists_rejections(
 
 
 async def test_rejection_shows_the_allowed_transitions(serve: Serve, controller: ScriptedController) -> None:
-    refused = Fail(
+    refused = ErrorReply(
         grpc.StatusCode.FAILED_PRECONDITION,
         "ACTIVATE is not allowed from PROVISIONING",
         "FAILED_PRECONDITION",

@@ -14,9 +14,9 @@ from souverix.cli.selectors import parse_selector
 from souverix.client.errors import BadInput
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Answer, Fail, ScriptedController, completions, ctl, verbs_of
+from tests.unit.cli.scripted import Answer, ErrorReply, ScriptedController, completions, ctl, load_verbs
 
-END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
+END = ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough")
 LABELS = {"a": {"site": "harbour", "tier": "edge"}, "b": {"site": "hill"}, "c": {}, "d": {"site": ""}}
 SELECTIONS = {
     "site=harbour": "a",
@@ -135,7 +135,7 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
 def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch() -> None:
     downloads = {"blob", "files", "join-command", "verification-summary"}
     nameless = {*downloads, "events", "history", "move", "observations", "paths", "rotation"}
-    for kind, command in verbs_of(verbs.get).items():
+    for kind, command in load_verbs(verbs.get).items():
         flags = {flag: each for each in command.params for flag in each.opts}
         assert {"-l", "-w"} <= flags.keys(), kind
         formats = getattr(flags["-o"].type, "choices", ())

@@ -10,12 +10,12 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import PROGRAM, program
-from tests.unit.cli.scripted import ctl, verbs_of
+from tests.unit.cli.scripted import ctl, load_verbs
 
 
 def leaves(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
     found: list[tuple[str, ...]] = []
-    for name, command in verbs_of(group).items():
+    for name, command in load_verbs(group).items():
         inner = (*path, name)
         found += leaves(command, inner) if isinstance(command, click.Group) else [inner]
     return found
@@ -35,7 +35,7 @@ async def test_every_verb_has_help() -> None:
 
 
 def test_command_list_summaries_match_each_verbs_help() -> None:
-    for name, verb in verbs_of(program).items():
+    for name, verb in load_verbs(program).items():
         for limit in (45, 200):  # of completion, and more than any
             listed = program.commands[name].get_short_help_str(limit)
             assert listed == verb.get_short_help_str(limit), name
@@ -45,7 +45,7 @@ def command_at(path: tuple[str, ...]) -> click.Command:
     command: click.Command = program
     for name in path:
         assert isinstance(command, click.Group)
-        command = verbs_of(command)[name]
+        command = load_verbs(command)[name]
     return command
 
 

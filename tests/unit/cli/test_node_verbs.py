@@ -12,11 +12,11 @@ import pytest
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 
 @pytest.fixture
-def known(controller: ScriptedController) -> ScriptedController:
+def controller_with_node(controller: ScriptedController) -> ScriptedController:
     """A controller that knows one node, with two events."""
     twin = node_pb2.Node(id="n1", name="nodes/n1", domain="edge-a1")
     twin.effective_desired_state.desired_state.components["app"].target_version = "1.4.7"
@@ -41,8 +41,10 @@ def known(controller: ScriptedController) -> ScriptedController:
     return controller
 
 
-async def test_node_shows_desired_state_actual_state_and_timeline(serve: Serve, known: ScriptedController) -> None:
-    address = await serve(known)
+async def test_node_shows_desired_state_actual_state_and_timeline(
+    serve: Serve, controller_with_node: ScriptedController
+) -> None:
+    address = await serve(controller_with_node)
     ran = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
         "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
@@ -104,7 +106,7 @@ async def test_software_shows_measurement_and_verification_status(serve: Serve, 
 async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT")
+    refusal = ErrorReply(grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT")
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1", domain="edge-a1")])
     controller.on(node_pb2.ListNodesRequest, refusal, reply)
     ran = await ctl("get", "nodes", "--current", "--server", await serve(controller))
@@ -117,34 +119,36 @@ async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     assert not {"drift", "effective_desired_state"} & masks[1]
 
 
-async def test_past_time_can_be_absolute_or_relative(serve: Serve, known: ScriptedController) -> None:
-    address = await serve(known)
+async def test_past_time_can_be_absolute_or_relative(serve: Serve, controller_with_node: ScriptedController) -> None:
+    address = await serve(controller_with_node)
     await ctl("describe", "node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)
     await ctl("describe", "node", "n1", "--as-of", "2h", "--server", address)
-    written, ago = known.requests(node_pb2.GetNodeRequest)
+    written, ago = controller_with_node.requests(node_pb2.GetNodeRequest)
     assert written.as_of_time.ToJsonString() == "2026-02-27T03:45:00Z"
     assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
-    assert known.requests(node_pb2.ListEventsRequest)[0].end_time == written.as_of_time
+    assert controller_with_node.requests(node_pb2.ListEventsRequest)[0].end_time == written.as_of_time
     for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
         assert (await ctl("describe", "node", "n1", *wrong, "--server", address)).exit_code == ExitCode.USAGE
 
 
-async def test_timeline_omits_reports_unless_requested(serve: Serve, known: ScriptedController) -> None:
-    address = await serve(known)
+async def test_timeline_omits_reports_unless_requested(serve: Serve, controller_with_node: ScriptedController) -> None:
+    address = await serve(controller_with_node)
     await ctl("describe", "node", "n1", "--server", address)
     await ctl("describe", "node", "n1", "--reports", "--server", address)
-    short, _, whole, _ = known.requests(node_pb2.ListEventsRequest)
+    short, _, whole, _ = controller_with_node.requests(node_pb2.ListEventsRequest)
     assert "actual_state" not in short.aspects
     assert "link_state" in short.aspects
     assert not whole.aspects
 
 
-async def test_events_show_their_domain_after_a_move(serve: Serve, known: ScriptedController) -> None:
-    address = await serve(known)
+async def test_events_show_their_domain_after_a_move(serve: Serve, controller_with_node: ScriptedController) -> None:
+    address = await serve(controller_with_node)
     in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
     moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
-    known.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": event} for event in moved]))
+    controller_with_node.on(
+        node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": event} for event in moved])
+    )
     for verb in (("describe", "node"), ("get", "observations")):
         ran = await ctl(*verb, "n1", "--server", address)
         assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)

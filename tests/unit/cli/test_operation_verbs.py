@@ -27,10 +27,10 @@ from souverix.v1 import (
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.support.builders.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control")
-NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
+NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND, "gone")
 
 
 def conflict() -> conflict_pb2.Conflict:

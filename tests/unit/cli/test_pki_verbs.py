@@ -9,8 +9,8 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.files import TrustFiles
-from tests.unit.cli.pki_steps import at as at
 from tests.unit.cli.pki_steps import pki
+from tests.unit.cli.pki_steps import workdir as workdir
 from tests.unit.cli.scripted import ctl
 
 
@@ -21,12 +21,12 @@ async def ceremony() -> None:
     await pki("issue-ca", "region-a", "--ca-dir", "ca-global", "--out", "ca-region-a")
 
 
-async def test_chain_is_issued_from_the_root_to_a_controller(at: Path) -> None:
+async def test_chain_is_issued_from_the_root_to_a_controller(workdir: Path) -> None:
     await ceremony()
     await pki(
         *("issue", "controller", "region-a-control", "--ca-dir", "ca-region-a"), *("--ip", "127.0.0.1", "--out", "tls")
     )
-    credentials = TrustFiles.in_directory(at / "tls").read()
+    credentials = TrustFiles.in_directory(workdir / "tls").read()
     assert str(credentials.identity) == "spiffe://fleet.example/region-a/controller/region-a-control"
     assert credentials.path == ("global", "region-a")
     ran = await pki("inspect", "tls", "-o", "json")
@@ -36,31 +36,31 @@ async def test_chain_is_issued_from_the_root_to_a_controller(at: Path) -> None:
     assert "is valid and chains" in ran.err
 
 
-async def test_certificate_is_issued_without_transferring_the_key(at: Path) -> None:
+async def test_certificate_is_issued_without_transferring_the_key(workdir: Path) -> None:
     await ceremony()
     await pki("request", "--ca-key", "--out", "ca-zone")
     await pki(
         *("issue-ca", "edge-zone-a1", "--ca-dir", "ca-region-a", "--no-delegate"),
         *("--csr", "ca-zone/request.csr", "--out", "for-zone"),
     )
-    assert not (at / "for-zone" / "ca-key.pem").exists()
+    assert not (workdir / "for-zone" / "ca-key.pem").exists()
     for name in ("ca.pem", "roots.pem"):
-        (at / "for-zone" / name).rename(at / "ca-zone" / name)
+        (workdir / "for-zone" / name).rename(workdir / "ca-zone" / name)
     await pki("request", "--out", "gw")
     await pki(
         *("issue", "node", "gw-7", "--ca-dir", "ca-zone"),
         *("--csr", "gw/request.csr", "--lifetime", "2h", "--out", "gw"),
     )
-    files = TrustFiles(at / "gw/chain.pem", at / "gw/key.pem", at / "gw/roots.pem")
+    files = TrustFiles(workdir / "gw/chain.pem", workdir / "gw/key.pem", workdir / "gw/roots.pem")
     assert files.read().path == ("global", "region-a", "edge-zone-a1")
     assert "is valid and chains" in (await pki("inspect", "gw")).err
 
 
-async def test_files_are_not_overwritten_by_default(at: Path) -> None:
+async def test_files_are_not_overwritten_by_default(workdir: Path) -> None:
     await ceremony()
     issue = ("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki(*issue)
-    before = (at / "alice/identity.pem").read_bytes()
+    before = (workdir / "alice/identity.pem").read_bytes()
     for arguments in (
         issue,
         ("init", "--trust-domain", "x.example", "--passphrase-file", "secret", "--out", "root"),
@@ -69,29 +69,29 @@ async def test_files_are_not_overwritten_by_default(at: Path) -> None:
         ran = await ctl("pki", *arguments)
         assert ran.exit_code == ExitCode.CONFLICT
         assert "will not be overwritten" in ran.err
-    assert (at / "alice/identity.pem").read_bytes() == before
+    assert (workdir / "alice/identity.pem").read_bytes() == before
     await pki(*issue, "--replace")
-    assert (at / "alice/identity.pem").read_bytes() != before
+    assert (workdir / "alice/identity.pem").read_bytes() != before
 
 
-async def test_renewal_during_root_rotation_trusts_both_roots(at: Path) -> None:
+async def test_renewal_during_root_rotation_trusts_both_roots(workdir: Path) -> None:
     await ceremony()
-    old = (at / "root/roots.pem").read_bytes()
+    old = (workdir / "root/roots.pem").read_bytes()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
-    assert (at / "alice/roots.pem").read_bytes() == old
+    assert (workdir / "alice/roots.pem").read_bytes() == old
     for name in ("root", "ca-global", "ca-region-a"):
-        (at / name).rename(at / f"old-{name}")
+        (workdir / name).rename(workdir / f"old-{name}")
     await ceremony()
-    new = (at / "root/roots.pem").read_bytes()
+    new = (workdir / "root/roots.pem").read_bytes()
     issue = ("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice", "--replace")
     for _ in range(2):
         await pki(*issue)
-        assert (at / "alice/roots.pem").read_bytes() == old + new
+        assert (workdir / "alice/roots.pem").read_bytes() == old + new
     assert "is valid and chains" in (await pki("inspect", "alice")).err
     # A newcomer trusts what its authority's directory does.
-    (at / "ca-region-a/roots.pem").write_bytes(new + old)
+    (workdir / "ca-region-a/roots.pem").write_bytes(new + old)
     await pki("issue", "user", "bob", "--ca-dir", "ca-region-a", "--out", "bob")
-    assert (at / "bob/roots.pem").read_bytes() == new + old
+    assert (workdir / "bob/roots.pem").read_bytes() == new + old
 
 
 @pytest.mark.parametrize(
@@ -107,19 +107,19 @@ async def test_renewal_during_root_rotation_trusts_both_roots(at: Path) -> None:
     ],
 )
 async def test_failed_creation_reports_the_reason_and_leaves_no_files(
-    at: Path, arguments: tuple[str, ...], said: str
+    workdir: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     await ceremony()
-    (at / "short").write_text("short")
+    (workdir / "short").write_text("short")
     ran = await ctl("pki", *arguments)
     assert ran.exit_code == ExitCode.USAGE
     assert said in ran.err
-    assert not (at / "new").exists()
+    assert not (workdir / "new").exists()
 
 
-async def test_wrong_passphrase_is_rejected(at: Path) -> None:
+async def test_wrong_passphrase_is_rejected(workdir: Path) -> None:
     await ceremony()
-    (at / "guess").write_text("another passphrase")
+    (workdir / "guess").write_text("another passphrase")
     ran = await ctl(
         *("pki", "issue-ca", "region-b", "--ca-dir", "root"), *("--passphrase-file", "guess", "--out", "new")
     )
@@ -127,12 +127,12 @@ async def test_wrong_passphrase_is_rejected(at: Path) -> None:
     assert "wrong passphrase" in ran.err
 
 
-async def test_invalid_chain_has_a_distinct_exit_code(at: Path) -> None:
+async def test_invalid_chain_has_a_distinct_exit_code(workdir: Path) -> None:
     await ceremony()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "other")
     ran = await ctl("pki", "inspect", "alice", "--roots", "other/roots.pem")
     assert ran.exit_code == ExitCode.NOT_INTACT
-    (at / "alice/roots.pem").unlink()
+    (workdir / "alice/roots.pem").unlink()
     ran = await pki("inspect", "alice")
     assert "the chain was not verified" in ran.err

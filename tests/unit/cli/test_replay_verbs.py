@@ -11,12 +11,12 @@ from souverix.cli.commands.fleet import reconnects
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import node_pb2, reconnect_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
-NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
+NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND, "gone")
 
 
-def running() -> reconnect_pb2.Reconnect:
+def running_reconnect() -> reconnect_pb2.Reconnect:
     replay = reconnect_pb2.Reconnect(
         node="n1",
         domain="edge-zone-a1",
@@ -33,7 +33,7 @@ def running() -> reconnect_pb2.Reconnect:
 
 async def test_reconnects_are_shown_with_their_progress(serve: Serve, controller: ScriptedController) -> None:
     refused = reconnect_pb2.Reconnect(node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN")
-    reply = node_pb2.ListReconnectsResponse(reconnects=[running(), refused], deferred_nodes=7)
+    reply = node_pb2.ListReconnectsResponse(reconnects=[running_reconnect(), refused], deferred_nodes=7)
     controller.on(node_pb2.ListReconnectsRequest, reply)
     ran = await ctl("get", "reconnects", "--domain", "edge-zone-a1", "--subtree", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
@@ -70,7 +70,7 @@ async def test_reconnects_can_be_watched(
     done = reconnect_pb2.Reconnect(node="n1", state=reconnect_pb2.SESSION_STATE_LIVE, reports_total=2, drift_objects=3)
     done.reports_applied = 2
     monkeypatch.setattr(reconnects, "POLL_INTERVAL_S", 0)
-    first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running(), done))
+    first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running_reconnect(), done))
     controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
     ran = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND

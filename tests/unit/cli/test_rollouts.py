@@ -15,7 +15,7 @@ from souverix.v1 import artifact_pb2, job_pb2, policy_pb2, rollout_pb2, supply_c
 from souverix.v1.receipt_pb2 import WriteReceipt
 from souverix.v1.rollout_pb2 import Rollout, RolloutWave
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import ScriptedController, Silence, ctl
+from tests.unit.cli.scripted import NoReply, ScriptedController, ctl
 
 NAME = "domains/a/policies/r"
 RECEIPT = WriteReceipt(domain="a", controller="a-control")
@@ -148,7 +148,7 @@ async def test_status_counts_excluded_nodes_and_watch_exits_on_pause(
     waves = [{"succeeded": 190, "unchanged": 9, "overridden": 1}]
     script(controller, state="ROLLOUT_STATE_RUNNING", waves=waves)
     paused = Rollout(name=NAME, state="ROLLOUT_STATE_PAUSED")
-    steps: list[Any] = [rollout_pb2.WatchRolloutsResponse(changed=paused), Silence()]
+    steps: list[Any] = [rollout_pb2.WatchRolloutsResponse(changed=paused), NoReply()]
     controller.on(rollout_pb2.WatchRolloutsRequest, steps)
     ran = await ctl("rollout", "status", "a/r", "--watch", "--server", await serve(controller))
     assert all(each in ran.out for each in ("OVERRIDDEN", " 99%", "PAUSED"))

@@ -15,7 +15,7 @@ from souverix.formats.bundle.root_chain import read_chain
 from souverix.trust.keys import SigningKey, to_pem
 from souverix.v1 import receipt_pb2, signing_key_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Ran, ScriptedController, ctl
+from tests.unit.cli.scripted import CliResult, ScriptedController, ctl
 from tests.unit.formats.bundle_files import Export
 
 
@@ -43,7 +43,7 @@ def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer
     return signers
 
 
-async def succession(old: int, new: int, out: str, *options: str) -> Ran:
+async def succession(old: int, new: int, out: str, *options: str) -> CliResult:
     return await ctl(
         "pki", "root", "rotate", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
         "--new-key", f"root-{new}.pem", "--out", out, *options,

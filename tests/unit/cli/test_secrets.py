@@ -39,7 +39,7 @@ def node_with(key: reconnect_pb2.EncryptionKey | None) -> node_pb2.GetNodeRespon
 
 
 @pytest.fixture
-def known(controller: ScriptedController) -> ScriptedController:
+def controller_with_node(controller: ScriptedController) -> ScriptedController:
     """A controller with the node n1, which has a key."""
     key = reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY)
     controller.on(node_pb2.GetNodeRequest, node_with(key))
@@ -54,29 +54,29 @@ def in_clear(document: Struct) -> Any:
 
 
 async def test_secret_from_a_file_is_added_to_the_existing_document(
-    serve: Serve, known: ScriptedController, tmp_path: Path
+    serve: Serve, controller_with_node: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "password").write_text("correct horse\n")
-    given = ("--secret", f"app:db.password={tmp_path / 'password'}", "--server", await serve(known))
+    given = ("--secret", f"app:db.password={tmp_path / 'password'}", "--server", await serve(controller_with_node))
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "not verified because TLS is disabled" in ran.err
-    [request] = known.requests(node_pb2.UpdateNodeRequest)
+    [request] = controller_with_node.requests(node_pb2.UpdateNodeRequest)
     assert "correct horse" not in str(request)
     sent = in_clear(request.node.desired_state.components["app"].configuration)
     assert sent == {"db": {"user": "gw", "password": "correct horse"}}
 
 
 async def test_a_marked_value_in_a_document_is_encrypted(
-    serve: Serve, known: ScriptedController, tmp_path: Path
+    serve: Serve, controller_with_node: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "n1.yaml").write_text("users: [{name: a, key: !secret 0123}]\n")
-    given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(known))
+    given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(controller_with_node))
     for command in (("set", "desired-state"), ("command", "apply-config")):
         ran = await ctl(*command, "n1", *given)
         assert ran.exit_code == ExitCode.OK, ran.err
-    [declared] = known.requests(node_pb2.UpdateNodeRequest)
-    [issued] = known.requests(command_pb2.IssueCommandRequest)
+    [declared] = controller_with_node.requests(node_pb2.UpdateNodeRequest)
+    [issued] = controller_with_node.requests(command_pb2.IssueCommandRequest)
     for sent in (
         declared.node.desired_state.components["app"].configuration,
         issued.action.apply_config.components["app"].document
@@ -86,16 +86,16 @@ async def test_a_marked_value_in_a_document_is_encrypted(
 
 
 async def test_secret_for_multiple_nodes_is_rejected_with_a_hint(
-    serve: Serve, known: ScriptedController, tmp_path: Path
+    serve: Serve, controller_with_node: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
-    given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(known))
+    given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(controller_with_node))
     ran = await ctl("command", "apply-config", "n1", "n2", *given)
     assert ran.exit_code == ExitCode.USAGE
     assert "no single target node or domain" in ran.err
     assert "set desired-state NODE" in ran.err
     assert "correct horse" not in ran.err
-    assert known.calls == []
+    assert controller_with_node.calls == []
 
 
 async def test_a_node_without_a_key_gets_no_secret(
@@ -129,7 +129,7 @@ def encrypt_by_tls(tree: CertificateTree, key: reconnect_pb2.EncryptionKey) -> s
     return build_node_encryptor(session, "nodes/n1")("correct horse", ("password",))
 
 
-def confirmed(tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1") -> Any:
+def endorsed_key(tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1") -> Any:
     files = tree.leaf(domain, kind, node)
     own = AgentCertificate(files, EventLog(node)).current()
     return secret_messages.endorse_key(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
@@ -139,7 +139,7 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     for domain in ("region-a", "edge-zone-a1"):
-        good = confirmed(certificate_tree, "n1", domain=domain)
+        good = endorsed_key(certificate_tree, "n1", domain=domain)
         document = {"password": encrypt_by_tls(certificate_tree, good)}
         assert decrypt_secrets(dict(document), KEY) == {"password": "correct horse"}
 
@@ -150,10 +150,10 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
     for key, cause in (
         (exchanged, "signature does not match the certificate"),
         (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no accompanying certificate"),
-        (confirmed(certificate_tree, "n2"), "does not match the certificate of .*n2"),
-        (confirmed(certificate_tree, "n1", Kind.USER), "the certificate belongs to .*user/n1"),
-        (confirmed(certificate_tree, "n1", domain="edge-zone-a2"), "the node is in domain edge-zone-a1"),
-        (confirmed(stranger, "n1"), "no chain to a trusted root"),
+        (endorsed_key(certificate_tree, "n2"), "does not match the certificate of .*n2"),
+        (endorsed_key(certificate_tree, "n1", Kind.USER), "the certificate belongs to .*user/n1"),
+        (endorsed_key(certificate_tree, "n1", domain="edge-zone-a2"), "the node is in domain edge-zone-a1"),
+        (endorsed_key(stranger, "n1"), "no chain to a trusted root"),
     ):
         with pytest.raises(BadInput, match=f"failed to verify the encryption key for node n1: .*{cause}"):
             encrypt_by_tls(certificate_tree, key)

@@ -14,8 +14,8 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope, read_statement
 from souverix.trust.evidence.pins import apply_successions, read_pins
 from souverix.trust.evidence.release_statements import PrivateKey, read_release_statement
-from tests.support.builders.signers import Signer, pins
-from tests.unit.cli.scripted import Ran, ctl
+from tests.support.builders.signers import Signer, pins_text
+from tests.unit.cli.scripted import CliResult, ctl
 
 STATEMENT = ("create", "statement", "--component", "app", "--component-version", "2")
 DIGEST = sha256_digest(b"content")
@@ -71,9 +71,9 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     alice, bob, carol, vendor = map(Signer, ("alice", "bob", "carol", "vendor"))
     sections = [each.pinned(signs_pins=True) for each in (alice, bob, carol)] + [vendor.pinned("a")]
     for name, generation, threshold in (("1", 1, 2), ("2", 2, 2), ("other", 2, 1)):
-        (here / name).write_text(pins(*sections, generation=generation, threshold=threshold))
+        (here / name).write_text(pins_text(*sections, generation=generation, threshold=threshold))
 
-    async def sign(signer: Signer, file: str = "2") -> Ran:
+    async def sign(signer: Signer, file: str = "2") -> CliResult:
         key = ("--signing-key", signer.key_file(here), "--out", "out")
         return await ctl("pki", "pins", "sign", file, "--previous", "1", *key)
 

@@ -11,7 +11,7 @@ import grpc
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 CONTENT = b"a" * 1000 + b"b" * 500
 
@@ -29,7 +29,7 @@ async def test_interrupted_download_resumes(serve: Serve, controller: ScriptedCo
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(
         node_pb2.DownloadBlobRequest,
-        [piece(0, CONTENT[:1000]), Fail(grpc.StatusCode.UNAVAILABLE)],
+        [piece(0, CONTENT[:1000]), ErrorReply(grpc.StatusCode.UNAVAILABLE)],
         [piece(1000, CONTENT[1000:])],
     )
     target = tmp_path / "packages"

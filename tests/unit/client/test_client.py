@@ -13,10 +13,10 @@ import pytest
 from souverix.client import ApiError, AsyncClient, Client, Context, WaitedTooLong
 from souverix.v1 import command_pb2, node_pb2, policy_pb2, replica_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, Silence
+from tests.unit.cli.scripted import ErrorReply, NoReply, ScriptedController
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "use" / "api.md"
-UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
+UNAVAILABLE = ErrorReply(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
 DONE = command_pb2.DELIVERY_STATE_SUCCEEDED
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 
@@ -36,7 +36,7 @@ async def test_retries_share_a_request_id_but_separate_writes_do_not(
 
 
 async def test_error_contains_the_controllers_message(serve: Serve, controller: ScriptedController) -> None:
-    fail = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
+    fail = ErrorReply(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
     controller.on(node_pb2.GetNodeRequest, fail)
     async with AsyncClient(Context(server=await serve(controller))) as client:
         with pytest.raises(ApiError, match="changed") as refused:
@@ -45,9 +45,9 @@ async def test_error_contains_the_controllers_message(serve: Serve, controller: 
     assert "fetch the resource again" in refused.value.next_step
 
 
-LOST = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
-OVERLOADED = Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="OVERLOADED")
-TOO_LARGE = Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="RESPONSE_TOO_LARGE")
+LOST = ErrorReply(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
+OVERLOADED = ErrorReply(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="OVERLOADED")
+TOO_LARGE = ErrorReply(grpc.StatusCode.RESOURCE_EXHAUSTED, reason="RESPONSE_TOO_LARGE")
 WRITE = policy_pb2.CreatePolicyRequest()
 
 
@@ -57,17 +57,17 @@ WRITE = policy_pb2.CreatePolicyRequest()
         (WRITE, [OVERLOADED], False),
         (WRITE, [UNAVAILABLE, OVERLOADED], False),
         (WRITE, [LOST, OVERLOADED], True),
-        (WRITE, [LOST, Fail(grpc.StatusCode.PERMISSION_DENIED)], True),
-        (WRITE, [Fail(grpc.StatusCode.INTERNAL, reason="INTERNAL")], True),
-        (WRITE, [Fail(grpc.StatusCode.UNKNOWN)], True),
+        (WRITE, [LOST, ErrorReply(grpc.StatusCode.PERMISSION_DENIED)], True),
+        (WRITE, [ErrorReply(grpc.StatusCode.INTERNAL, reason="INTERNAL")], True),
+        (WRITE, [ErrorReply(grpc.StatusCode.UNKNOWN)], True),
         (WRITE, [TOO_LARGE], True),
-        (replica_pb2.DeleteReplicaRequest(), [LOST, Fail(grpc.StatusCode.NOT_FOUND)], True),
+        (replica_pb2.DeleteReplicaRequest(), [LOST, ErrorReply(grpc.StatusCode.NOT_FOUND)], True),
         (policy_pb2.CreatePolicyRequest(validate_only=True), [LOST, OVERLOADED], False),
-        (node_pb2.GetNodeRequest(), [Fail(grpc.StatusCode.INTERNAL)], False),
+        (node_pb2.GetNodeRequest(), [ErrorReply(grpc.StatusCode.INTERNAL)], False),
     ],
 )
 async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeeded(
-    serve: Serve, controller: ScriptedController, sent: Any, failures: list[Fail], is_unknown: bool
+    serve: Serve, controller: ScriptedController, sent: Any, failures: list[ErrorReply], is_unknown: bool
 ) -> None:
     controller.on(type(sent), *failures)
     async with AsyncClient(Context(server=await serve(controller))) as client:
@@ -93,7 +93,7 @@ async def test_pages_are_joined_up_to_the_limit(serve: Serve, controller: Script
 async def test_watch_resumes_from_its_last_token(serve: Serve, controller: ScriptedController) -> None:
     mark = node_pb2.WatchNodesResponse(resume_token="t1")
     changed = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
-    controller.on(node_pb2.WatchNodesRequest, [mark, UNAVAILABLE], [changed, Silence()])
+    controller.on(node_pb2.WatchNodesRequest, [mark, UNAVAILABLE], [changed, NoReply()])
     async with AsyncClient(Context(server=await serve(controller))) as client:
         async for reply in client.watch(node_pb2.WatchNodesRequest()):
             if reply.changed.id == "n1":
@@ -112,7 +112,7 @@ async def test_a_command_is_awaited_until_all_targets_have_finished(
 ) -> None:
     issued = command_pb2.Command(name="commands/c1", target_count=2)
     controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
-    first: list[command_pb2.WatchDeliveriesResponse | Silence] = [step("n1", PENDING), step("n2", DONE), Silence()]
+    first: list[command_pb2.WatchDeliveriesResponse | NoReply] = [step("n1", PENDING), step("n2", DONE), NoReply()]
     controller.on(command_pb2.WatchDeliveriesRequest, first, [step("n2", DONE), step("n1", DONE)])
     ended = command_pb2.Command(name="commands/c1", done=True)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=ended))
@@ -153,7 +153,7 @@ async def test_violation_that_duplicates_the_message_prefix_is_omitted(
     serve: Serve, controller: ScriptedController
 ) -> None:
     violations = {"filter": "the fields are id, dom", "domain": "too long"}
-    invalid = Fail(grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations)
+    invalid = ErrorReply(grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations)
     controller.on(node_pb2.ListNodesRequest, invalid)
     async with AsyncClient(Context(server=await serve(controller))) as client:
         with pytest.raises(ApiError) as refused:
@@ -164,7 +164,7 @@ async def test_violation_that_duplicates_the_message_prefix_is_omitted(
 async def test_write_follows_the_standbys_leader_hint(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
     standby, hint = ScriptedController(), {"leader_address": await serve(controller)}
-    refusal = Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
+    refusal = ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
     standby.on(policy_pb2.CreatePolicyRequest, refusal)
     async with AsyncClient(Context(server=await serve(standby), retry_for_s=0)) as client:
         await client.call(policy_pb2.CreatePolicyRequest(policy_id="p1"))

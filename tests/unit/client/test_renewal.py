@@ -20,14 +20,14 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, revocation_pb2
-from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
+from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
 
 LIFE = timedelta(days=2)
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
-    async with enrolling(laid_out(tmp_path / "federation")) as running:
+async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as running:
         spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["user:alice"])
         await running.stub.CreateRoleBinding(
             access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="alice", spec=spec)
@@ -38,7 +38,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
 class Person:
     """Somebody whose certificate was issued `age` of its lifetime ago."""
 
-    def __init__(self, zone: Enrolling, age: float, name: str = "alice") -> None:
+    def __init__(self, zone: EnrollmentHarness, age: float, name: str = "alice") -> None:
         self.directory = zone.federation.directory / f"{name}-{age}"
         self.directory.mkdir()
         now, key = utc_now(), new_tls_key()
@@ -62,7 +62,7 @@ class Person:
             return client.call(access_pb2.WhoAmIRequest()).principal
 
 
-async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lifetime(zone: Enrolling) -> None:
+async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lifetime(zone: EnrollmentHarness) -> None:
     alice = Person(zone, 0.5)
     await asyncio.gather(*(alice.runs() for _ in range(4)))
 
@@ -75,7 +75,7 @@ async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lif
     assert not alice.notes
 
 
-async def test_recently_issued_certificate_is_not_renewed(zone: Enrolling) -> None:
+async def test_recently_issued_certificate_is_not_renewed(zone: EnrollmentHarness) -> None:
     alice = Person(zone, 0.01)
     await alice.runs()
     assert alice.credentials == alice.first
@@ -84,7 +84,7 @@ async def test_recently_issued_certificate_is_not_renewed(zone: Enrolling) -> No
     assert refused.value.reason == "RENEWAL_TOO_EARLY"
 
 
-async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(zone: Enrolling) -> None:
+async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(zone: EnrollmentHarness) -> None:
     bob = Person(zone, 0.7, "bob")
     await bob.runs()
     await bob.runs()
@@ -94,7 +94,7 @@ async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(
     assert "no role" in note
 
 
-async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(zone: Enrolling) -> None:
+async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(zone: EnrollmentHarness) -> None:
     alice = Person(zone, 0.5)
     await alice.runs()
     await zone.stub.RevokeCertificate(
@@ -105,7 +105,7 @@ async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(zone
     assert refused.value.reason == "CERTIFICATE_REVOKED"
 
 
-async def test_renewal_requires_the_certificates_key(zone: Enrolling) -> None:
+async def test_renewal_requires_the_certificates_key(zone: EnrollmentHarness) -> None:
     alice, key = Person(zone, 0.5), new_tls_key()
     request = new_csr(key)
     call = enrollment_pb2.RenewUserCertificateRequest(request=request, signature=sign(key, b"", request))
@@ -119,7 +119,7 @@ async def test_renewal_requires_the_certificates_key(zone: Enrolling) -> None:
     assert refused.value.reason == "RENEWAL_PROOF_INVALID"
 
 
-async def test_unwritable_directory_is_reported_before_expiry(zone: Enrolling) -> None:
+async def test_unwritable_directory_is_reported_before_expiry(zone: EnrollmentHarness) -> None:
     early, late = Person(zone, 0.4), Person(zone, 0.7)
     for person in (early, late):
         (person.directory / SCHEDULE_FILE).mkdir()  # Modes do not stop root.
@@ -129,7 +129,7 @@ async def test_unwritable_directory_is_reported_before_expiry(zone: Enrolling) -
     assert not zone.audited("certificate.renewed")
 
 
-async def test_expired_certificate_prints_recovery_instructions(zone: Enrolling) -> None:
+async def test_expired_certificate_prints_recovery_instructions(zone: EnrollmentHarness) -> None:
     alice = Person(zone, 1.0)
     await alice.runs()
     assert "create token --user alice" in alice.notes[0]

@@ -32,7 +32,7 @@ class Controller(AsyncClient):
         raise ClientError("offline")
 
 
-async def opened(action: str, **form: str) -> Any:
+async def open_form(action: str, **form: str) -> Any:
     answer: Any = await FormHandler(Controller()).handle(action, {"back": "/", **form}, is_submitted=False)
     return answer.view.values
 
@@ -50,29 +50,29 @@ async def opened(action: str, **form: str) -> Any:
 )
 async def test_a_link_cannot_hide_a_target(action: str, form: dict[str, str]) -> None:
     with pytest.raises(BadInput, match="which resources to change"):
-        await opened(action, **form)
+        await open_form(action, **form)
 
 
 async def test_target_node_is_displayed_for_any_name_prefix() -> None:
-    assert (await opened("ping", name="attention/b"))["sheet"]["names"] == ["b"]
+    assert (await open_form("ping", name="attention/b"))["sheet"]["names"] == ["b"]
 
 
 async def test_link_cannot_set_a_hidden_value() -> None:
-    page = await opened("create-job", domain="d", condition="no", wave="\n" * 20 + "a=1")
+    page = await open_form("create-job", domain="d", condition="no", wave="\n" * 20 + "a=1")
     assert page["form"]["wave"] == "a=1"
     assert "condition" not in [each.field.name for each in page["sheet"]["inputs"] if each.is_collapsed]
 
 
 async def test_oversized_number_is_preserved_in_the_form() -> None:
-    page = await opened("add-node", domain="d", uses="9" * 30)
+    page = await open_form("add-node", domain="d", uses="9" * 30)
     assert "out of range" in json.dumps(page["sheet"]["errors"])
 
 
 async def test_multiline_label_does_not_become_two_labels() -> None:
-    form = (await opened("edit-node", name="nodes/a"))["form"]
-    page = await opened("edit-node", **form | {"region": "west"})
+    form = (await open_form("edit-node", name="nodes/a"))["form"]
+    page = await open_form("edit-node", **form | {"region": "west"})
     assert page["sheet"]["lines"] == ["souverixctl set node a --region west"]
-    page = await opened("edit-node", **form | {"label": f"{form['label']}\nsite=quay"})
+    page = await open_form("edit-node", **form | {"label": f"{form['label']}\nsite=quay"})
     assert "would alter" in page["sheet"]["alert"]
     assert "--label" not in page["sheet"]["lines"][0]
 
@@ -81,6 +81,6 @@ async def test_resubmission_with_different_values_is_not_a_duplicate() -> None:
     form_handler = FormHandler(controller := Controller())
     for node in ("a", "a", "b"):
         form = {"domain": "d", "node": node, "form_id": "1", "back": "/"}
-        form["previewed"] = (await opened("add-node", **form))["sheet"]["previewed"]
+        form["previewed"] = (await open_form("add-node", **form))["sheet"]["previewed"]
         await form_handler.handle("add-node", form, is_submitted=True)
     assert controller.written_count == 2

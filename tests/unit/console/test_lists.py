@@ -15,7 +15,7 @@ from souverix.console.view import PageView
 from souverix.v1 import node_pb2
 
 
-async def exported(listing: Listing) -> list[list[str]]:
+async def exported_rows(listing: Listing) -> list[list[str]]:
     response: Any = export_csv(PageView("", "", {"rows": listing}), "page", "rows")
     text = "".join([part async for part in response.body_iterator])
     return list(csv.reader(text.splitlines(keepends=True)))
@@ -42,7 +42,7 @@ def test_invalid_page_is_rejected(page: str) -> None:
 
 async def test_export_prevents_formula_injection() -> None:
     formulas = ["=1+1", "+1", "-1", "@A1", "\t=1", "\r=1"]
-    rows = await exported(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
+    rows = await exported_rows(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
     assert rows == [["Text"], *([f"'{each}"] for each in formulas), ["-1"], ['a,"b"\n=1']]
 
 
@@ -56,5 +56,5 @@ async def test_large_node_export_uses_a_stable_order() -> None:
             return node_pb2.ListNodesResponse(total_size=2000, next_page_token=token)
 
     client = Many(Context(server="127.0.0.1:1"))
-    await exported(await fetch_node_page(client, "d", "", {"export": "page", "order": "health"}))
+    await exported_rows(await fetch_node_page(client, "d", "", {"export": "page", "order": "health"}))
     assert orders == {""}

@@ -13,7 +13,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import LINK_STATE
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
+from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 from tools.lab.waiting import until
 
 CONTROLLER = "global-control"
@@ -25,12 +25,12 @@ CONNECTIVITY = ConnectivitySection(autonomous_after_s=0.05)
 _KEYS: dict[str, Ed25519Signer] = {}
 
 
-def key_of(node: str) -> Ed25519Signer:
+def agent_signing_key(node: str) -> Ed25519Signer:
     """Returns the key of a node's agent. It is always the same."""
     return _KEYS.setdefault(node, Ed25519Signer.generate())
 
 
-class Directory:
+class ControllerDirectory:
     """The files of one controller. If it is served again, it is the same controller with a new leader. With
     `certificates` it uses TLS.
     """
@@ -49,7 +49,7 @@ class Directory:
         tls = None
         if self.certificates is not None:
             tls = TlsSection(str(self.certificates.controller(ROOT).certificate.parent))
-        config = config_of(
+        config = build_controller_config(
             CONTROLLER,
             ROOT,
             self.path / replica,

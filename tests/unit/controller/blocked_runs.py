@@ -15,7 +15,7 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import audit_pb2, controller_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 ZONE_STREAM = StreamId("zone", Origin("zone-control", "1"), Lane.AUDIT)
 ACCEPT, DISCARD = controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD
@@ -23,7 +23,7 @@ ACCEPT, DISCARD = controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DEC
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield await federation.start_root()
 
 
@@ -54,7 +54,7 @@ async def blocked_run(root: Controller, request: pytest.FixtureRequest) -> event
     return run
 
 
-async def decide(root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision) -> None:
+async def write_batch_decision(root: Controller, run: event_pb2.Run, decision: controller_pb2.BatchDecision) -> None:
     body = facts_pb2.UnappliedBatchDecision(
         controller=run.stream.controller,
         domain=run.stream.domain,

@@ -11,13 +11,13 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import report, root_served
+from tests.unit.controller.single_controllers import serve_root, write_report
 
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, ready to be written to."""
-    async with root_served(tmp_path / "root") as controller:
+    async with serve_root(tmp_path / "root") as controller:
         yield controller
 
 
@@ -32,5 +32,5 @@ async def upgraded(root: Controller) -> Controller:
     """A node that was registered, and reported three versions one after the other."""
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     for version in ("1.4.5", "1.4.6", "1.4.7"):
-        await report(root, node_pb2.ActualState(components=running_app(version)))
+        await write_report(root, node_pb2.ActualState(components=running_app(version)))
     return root

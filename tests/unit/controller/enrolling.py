@@ -33,7 +33,7 @@ RELAY = enrollment_pb2.ENROLLMENT_KIND_RELAY
 
 
 @dataclass
-class Enrolling:
+class EnrollmentHarness:
     """The running controller, stubs of an administrator, and what new machines need."""
 
     federation: LocalFederation
@@ -76,7 +76,7 @@ class Enrolling:
         ]
 
 
-def laid_out(directory: Path, **options: Any) -> LocalFederation:
+def create_enrollment_files(directory: Path, **options: Any) -> LocalFederation:
     """Creates the files of a root's controller that enrolls machines."""
     federation = LocalFederation(directory, [PLAN], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN], **options)
     federation.lay_out()
@@ -84,7 +84,7 @@ def laid_out(directory: Path, **options: Any) -> LocalFederation:
 
 
 @contextlib.asynccontextmanager
-async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
+async def serve_enrollment(federation: LocalFederation) -> AsyncIterator[EnrollmentHarness]:
     """Runs the controller."""
     async with (
         run_replica(load_config(federation.config_path(DOMAIN))) as replica,
@@ -98,10 +98,10 @@ async def enrolling(federation: LocalFederation) -> AsyncIterator[Enrolling]:
         tls = ClientTls(roots, certificates.client_tls(DOMAIN).server_name)
         async with open_channel(listener, (), tls) as newcomers:
             await newcomers.channel_ready()
-            yield Enrolling(federation, replica, Stub(channel), Stub(newcomers))
+            yield EnrollmentHarness(federation, replica, Stub(channel), Stub(newcomers))
 
 
-def kept(directory: Path, key: TlsKey, issued: IssuedChain) -> Path:
+def store_credentials(directory: Path, key: TlsKey, issued: IssuedChain) -> Path:
     """Stores an issued certificate, as a machine does."""
     directory.mkdir(parents=True, exist_ok=True)
     write_roots(directory, issued.roots)

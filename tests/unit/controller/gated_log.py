@@ -25,7 +25,7 @@ class LeasedLog(SqliteLog):
         return self.leases[-1]
 
 
-class Stands(Enum):
+class CommitStored(Enum):
     """Whether the commit of a failed append is in the log."""
 
     WRITTEN = "written"
@@ -43,7 +43,7 @@ class GatedLog:
         #: Set while an append waits at the gate.
         self.waiting = asyncio.Event()
         #: How the next appends fail: the error, and whether the commit is in the log nevertheless.
-        self.failures: deque[tuple[LogError, Stands]] = deque()
+        self.failures: deque[tuple[LogError, CommitStored]] = deque()
         self.appended: list[bytes] = []
 
     @property
@@ -65,7 +65,7 @@ class GatedLog:
             await self.gate.wait()
             self.waiting.clear()
         failure = self.failures.popleft() if self.failures else None
-        if failure is not None and failure[1] is Stands.NOT_WRITTEN:
+        if failure is not None and failure[1] is CommitStored.NOT_WRITTEN:
             raise failure[0]
         head = await self.log.append(leadership, expected, commit)
         if failure is not None:

@@ -15,7 +15,7 @@ def invoke(*arguments: str | Path) -> Result:
 
 
 @pytest.fixture
-def made(tmp_path: Path) -> Path:
+def genesis_dir(tmp_path: Path) -> Path:
     """The files of a new federation, made as the help says."""
     root_key = invoke("keygen", "--out", tmp_path / "root.pem")
     assert root_key.exit_code == 0

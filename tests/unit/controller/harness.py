@@ -35,7 +35,7 @@ from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import ROOT, genesis_of
+from tests.support.fakes.federation_fixture import ROOT, sign_test_genesis
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
@@ -57,7 +57,7 @@ def client_tls(shown: Credentials) -> ClientTls:
     return ClientTls.from_credentials(shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain))
 
 
-def config_of(
+def build_controller_config(
     name: str, domain: str, directory: Path, root_key: bytes, replica: str = "r1", **sections: Any
 ) -> ControllerConfig:
     """Returns the settings of a controller that listens on any free port."""
@@ -265,7 +265,7 @@ class Controller:
 
     async def write_genesis(self, root_signer: Ed25519Signer) -> None:
         """Begins a federation with this controller at its root."""
-        genesis = genesis_of(root_signer, self.name, self.signer)
+        genesis = sign_test_genesis(root_signer, self.name, self.signer)
         await self.write(Key(ROOT, f"domains/{ROOT}", GENESIS), genesis, f"controller:{self.name}")
 
     async def create_node(self, node: str, domain: str = ROOT, epoch: int = 1) -> None:

@@ -57,7 +57,7 @@ class TreeController(Controller):
             del self.unregistered[0]
 
 
-class Tree:
+class ControllerTree:
     """Controllers by domain, each `<domain>-control`; the root is "global"."""
 
     def __init__(self, directory: Path) -> None:
@@ -130,16 +130,16 @@ class Tree:
 
 
 @contextlib.asynccontextmanager
-async def tree_in(directory: Path) -> AsyncIterator[Tree]:
+async def run_controller_tree(directory: Path) -> AsyncIterator[ControllerTree]:
     """Runs a tree while the block runs."""
-    tree = Tree(directory)
+    tree = ControllerTree(directory)
     try:
         yield tree
     finally:
         await tree.stop()
 
 
-class PlayedChild:
+class ScriptedChild:
     """A child whose frames a test sends."""
 
     def __init__(self, place: Controller, controller: str, domain: str) -> None:

@@ -35,7 +35,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
 from tests.support.builders.components import running_app
 from tests.support.fakes.memory_channel import MemoryLink
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
 MARK = "property-of-b"
@@ -86,7 +86,7 @@ def request_for(method: str, fields: dict[str, Any]) -> Any:
 
 
 @dataclass
-class Answer:
+class CallOutcome:
     """All that a caller learns from a call."""
 
     replies: list[Any] = field(default_factory=list)
@@ -101,15 +101,15 @@ class Answer:
 class Neighbours:
     """The running federation."""
 
-    def __init__(self, tree: Tree, link: MemoryLink) -> None:
+    def __init__(self, tree: ControllerTree, link: MemoryLink) -> None:
         self.tree = tree
         self._link = link
         self._numbers = itertools.count()
         self.is_cut = False
 
-    async def call(self, who: str, at: str, method: str, request: Message) -> Answer:
+    async def call(self, who: str, at: str, method: str, request: Message) -> CallOutcome:
         """Calls the controller of a domain as a user."""
-        kind, answer = METHODS[method], Answer()
+        kind, answer = METHODS[method], CallOutcome()
         is_endless = method.startswith(("Watch", "Sync"))
         call = getattr(self.tree[at].stub, method)(
             iter([request]) if kind.client_streaming else request,
@@ -289,9 +289,9 @@ class Neighbours:
 
 
 @contextlib.asynccontextmanager
-async def neighbours_in(directory: Path) -> AsyncIterator[Neighbours]:
+async def run_neighbours(directory: Path) -> AsyncIterator[Neighbours]:
     """Runs the federation while the block runs."""
-    async with tree_in(directory) as tree:
+    async with run_controller_tree(directory) as tree:
         tree.add("global")
         link = MemoryLink(tree.add("region", "global").address)
         tree.add("zone-a", "region", dial=link.address)

@@ -8,7 +8,7 @@ from controller.replica.replica import Replica
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.cli.exit_codes import ExitCode
-from tests.unit.cli.scripted import Ran, ctl
+from tests.unit.cli.scripted import CliResult, ctl
 from tools.lab.layout import DomainPlan
 
 ZONE = "edge-a1"
@@ -16,14 +16,14 @@ ADMIN, OPERATOR = "user:root", "user:bob"
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
 
-class Operated:
+class OperatorCli:
     """A controller that holds people to roles, and one who operates a zone of it."""
 
     def __init__(self, replica: Replica, address: str) -> None:
         self.replica = replica
         self._server = ("--server", address)
 
-    async def run(self, *words: str, by: str = OPERATOR) -> Ran:
+    async def run(self, *words: str, by: str = OPERATOR) -> CliResult:
         return await ctl(*words, *self._server, "--principal", by)
 
     async def done(self, *words: str) -> None:

@@ -14,19 +14,19 @@ ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
 
 @pytest.fixture
-def laid_out(tmp_path: Path) -> Iterator[LocalFederation]:
+def create_root_files(tmp_path: Path) -> Iterator[LocalFederation]:
     """The files of a root's controller, nothing started."""
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         yield federation
 
 
-def edit(federation: LocalFederation, old: str, new: str) -> None:
+def edit_config(federation: LocalFederation, old: str, new: str) -> None:
     path = federation.config_path("global")
     text = path.read_text()
     assert old in text
     path.write_text(text.replace(old, new))
 
 
-def genesis_that_is_none(federation: LocalFederation) -> str:
+def write_invalid_genesis(federation: LocalFederation) -> str:
     (federation.directory / "genesis.bin").write_bytes(b"\xff\xff")
     return "does not contain a valid genesis record"

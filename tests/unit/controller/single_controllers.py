@@ -36,7 +36,7 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
 from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
+from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 
 #: Without `lifecycle`, which would move the nodes of a test on.
 FEATURES = tuple(
@@ -59,19 +59,19 @@ FEATURES = tuple(
 
 
 @contextlib.asynccontextmanager
-async def root_served(
+async def serve_root(
     directory: Path, features: Sequence[Feature] = FEATURES, **sections: Any
 ) -> AsyncIterator[Controller]:
     """The root's controller, "global-control", with its bootstrap record and these sections of its settings."""
     root_signer = Ed25519Signer.generate()
-    config = config_of("global-control", ROOT, directory, root_signer.public_key, **sections)
+    config = build_controller_config("global-control", ROOT, directory, root_signer.public_key, **sections)
     async with Controller(config, Ed25519Signer.generate(), features, scripted=ScriptedLinks()) as controller:
         await controller.write_genesis(root_signer)
         yield controller
 
 
 @contextlib.asynccontextmanager
-async def zone_served(
+async def serve_zone(
     directory: Path, autonomy: authority_pb2.Autonomy, master: str = "", features: Sequence[Feature] = FEATURES
 ) -> AsyncIterator[tuple[Controller, MemoryController]]:
     """A zone's controller, "edge-a1-control", and its parent in memory. `master`: the parent is the zone's
@@ -80,13 +80,13 @@ async def zone_served(
     root = root_controller()
     zone = MemoryController("edge-a1-control", "edge-a1", root.root_signer)
     root.declare("edge-a1", ROOT, zone, master=master, autonomy=autonomy)
-    config = config_of(zone.name, "edge-a1", directory, root.root_signer.public_key)
+    config = build_controller_config(zone.name, "edge-a1", directory, root.root_signer.public_key)
     async with Controller(config, zone.signer, features, scripted=ScriptedLinks()) as controller:
-        await hand_over(root, controller)
+        await replicate_log(root, controller)
         yield controller, root
 
 
-async def hand_over(sender: MemoryController, receiver: Controller) -> None:
+async def replicate_log(sender: MemoryController, receiver: Controller) -> None:
     """Gives a controller all runs of another controller's log, as a sync session does."""
 
     def take(proposal: Proposal, run: event_pb2.Run) -> Receipt:
@@ -98,7 +98,7 @@ async def hand_over(sender: MemoryController, receiver: Controller) -> None:
                 await receiver.replica.journal().submit(partial(take, run=run))
 
 
-async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
+async def expect_rpc_error(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
     """Returns status, ErrorInfo and text of a refused call."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
@@ -109,6 +109,6 @@ async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorIn
     return caught.value.code(), info, status.message
 
 
-async def report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
+async def write_report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
     """Writes what the node n1 reports."""
     await root.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1"))

@@ -16,8 +16,8 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import LeaderTask
 from souverix.trust.transient_errors import is_transient
-from tests.unit.controller.root_files import edit, genesis_that_is_none
-from tests.unit.controller.root_files import laid_out as laid_out
+from tests.unit.controller.root_files import create_root_files as create_root_files
+from tests.unit.controller.root_files import edit_config, write_invalid_genesis
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -35,7 +35,7 @@ async def live(federation: LocalFederation, *leader_tasks: LeaderTask) -> None:
 
 
 def unknown_setting(federation: LocalFederation) -> str:
-    edit(federation, "[listen]", "[listen]\ncolour = 1")
+    edit_config(federation, "[listen]", "[listen]\ncolour = 1")
     return "colour"
 
 
@@ -63,12 +63,12 @@ def genesis_of_another_key(federation: LocalFederation) -> str:
 
 def genesis_of_another_root(federation: LocalFederation) -> str:
     known = Ed25519Signer.load(federation.root_key).public_key.hex()
-    edit(federation, known, Ed25519Signer.generate().public_key.hex())
+    edit_config(federation, known, Ed25519Signer.generate().public_key.hex())
     return "trust.root_public_key"
 
 
 def genesis_of_another_domain(federation: LocalFederation) -> str:
-    edit(federation, 'domain = "global"', 'domain = "universe"')
+    edit_config(federation, 'domain = "global"', 'domain = "universe"')
     return "universe"
 
 
@@ -78,7 +78,7 @@ def data_dir_that_is_a_file(federation: LocalFederation) -> str:
 
 
 def open_address(federation: LocalFederation) -> str:
-    edit(federation, "127.0.0.1", "0.0.0.0")  # noqa: S104 it is to be refused
+    edit_config(federation, "127.0.0.1", "0.0.0.0")  # noqa: S104 it is to be refused
     return "loopback"
 
 
@@ -92,17 +92,17 @@ def open_address(federation: LocalFederation) -> str:
         genesis_of_another_key,
         genesis_of_another_root,
         genesis_of_another_domain,
-        genesis_that_is_none,
+        write_invalid_genesis,
         data_dir_that_is_a_file,
         open_address,
     ],
 )
 async def test_invalid_configuration_is_rejected_with_its_location(
-    laid_out: LocalFederation, spoil: Callable[[LocalFederation], str]
+    create_root_files: LocalFederation, spoil: Callable[[LocalFederation], str]
 ) -> None:
-    place = spoil(laid_out)
+    place = spoil(create_root_files)
     with pytest.raises(ConfigError) as refused:
-        await live(laid_out)
+        await live(create_root_files)
     assert place in str(refused.value)
     # A file that is missing may be on a file system that is not mounted yet.
     assert is_transient(refused.value) == (spoil in (missing_signing_key, missing_genesis))
@@ -111,16 +111,16 @@ async def test_invalid_configuration_is_rejected_with_its_location(
 # Stopping.
 
 
-async def test_stopping_before_serving_leaks_no_task(laid_out: LocalFederation) -> None:
+async def test_stopping_before_serving_leaks_no_task(create_root_files: LocalFederation) -> None:
     before = asyncio.all_tasks()
-    async with run_replica(load_config(laid_out.config_path("global"))):
+    async with run_replica(load_config(create_root_files.config_path("global"))):
         pass
     await asyncio.sleep(0)
     left = {task for task in asyncio.all_tasks() - before if not task.done()}
     assert not left
 
 
-async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(laid_out: LocalFederation) -> None:
+async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(create_root_files: LocalFederation) -> None:
     leader_tasks: list[asyncio.Task[Any] | None] = []
     close = Journal.close
 
@@ -133,18 +133,18 @@ async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(laid
         await asyncio.Event().wait()
 
     with patch.object(Journal, "close", close_slowly):
-        async with run_replica(load_config(laid_out.config_path("global"))) as replica:
+        async with run_replica(load_config(create_root_files.config_path("global"))) as replica:
             replica.run_on_leader(leader_task)
             await until(lambda: leader_tasks, "the leader task")
     assert leader_tasks[0] not in asyncio.all_tasks()
 
 
-async def test_fatal_replica_error_propagates(laid_out: LocalFederation) -> None:
+async def test_fatal_replica_error_propagates(create_root_files: LocalFederation) -> None:
     async def failing(_: object) -> None:
         raise RuntimeError("a leader task failed")
 
     with pytest.raises(RuntimeError, match="a leader task failed"):
-        await live(laid_out, failing)
+        await live(create_root_files, failing)
 
 
 @pytest.mark.parametrize("task", ["ContinuityGuard.run", "LiveColumns.run", "LogFreshness.run"])
@@ -152,7 +152,7 @@ async def test_fatal_replica_error_propagates(laid_out: LocalFederation) -> None
     ("error", "message"), [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")]
 )
 async def test_the_failure_of_an_essential_task_stops_the_controller(
-    laid_out: LocalFederation, task: str, error: BaseException, message: str
+    create_root_files: LocalFederation, task: str, error: BaseException, message: str
 ) -> None:
     with patch(f"controller.replica.replica.{task}", side_effect=error), pytest.raises(RuntimeError, match=message):
-        await live(laid_out)
+        await live(create_root_files)

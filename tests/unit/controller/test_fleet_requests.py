@@ -26,7 +26,7 @@ from souverix.v1 import artifact_pb2, availability_pb2, enrollment_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 
 NODE_COUNT = 30
 MAX_VISITED = 8
@@ -38,7 +38,7 @@ DOMAINS = ("zone-b", "zone")
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         root, zones = tree.add(ROOT), [tree.add(domain, ROOT) for domain in DOMAINS]
         await tree.start()
         for number in range(NODE_COUNT):

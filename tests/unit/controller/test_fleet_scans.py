@@ -21,7 +21,7 @@ from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.features.supply.sboms.running import HOST
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 
 NODE_COUNT = 120
 
@@ -41,13 +41,13 @@ async def count_nodes(root: Controller, kind: attention_pb2.AttentionKind) -> in
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path) as controllers:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
+    async with run_controller_tree(tmp_path) as controllers:
         yield controllers
 
 
 @pytest.mark.parametrize("master", ["", "global-control"], ids=["zone-decides", "root-decides"])
-async def test_root_visits_few_nodes(tree: Tree, monkeypatch: pytest.MonkeyPatch, master: str) -> None:
+async def test_root_visits_few_nodes(tree: ControllerTree, monkeypatch: pytest.MonkeyPatch, master: str) -> None:
     monkeypatch.setattr(live_columns, "SPOT_CHECK_ROWS", 4)
     root, zone = tree.add(ROOT), tree.add("zone", ROOT, master=master)
     await tree.start()
@@ -88,7 +88,7 @@ async def test_root_visits_few_nodes(tree: Tree, monkeypatch: pytest.MonkeyPatch
     assert await visits.count() <= MAX_VISITED, "disconnect"
 
 
-async def test_only_the_master_of_record_checks_a_new_node_for_decommissioning(tree: Tree) -> None:
+async def test_only_the_master_of_record_checks_a_new_node_for_decommissioning(tree: ControllerTree) -> None:
     root, zone = tree.add(ROOT), tree.add("zone", ROOT)
     await tree.start()
     await zone.host.blobs.put(sha256_digest(HOST), HOST, "zone")

@@ -12,12 +12,12 @@ from controller.config.sections import ControllerConfig
 from controller.diagnosis.commands import check_command
 from controller.eventlog.errors import LogRequestRejected
 from controller.main import EXIT_CONFIG, EXIT_TEMPFAIL, main
+from tests.unit.controller.genesis_files import genesis_dir as genesis_dir
 from tests.unit.controller.genesis_files import invoke
-from tests.unit.controller.genesis_files import made as made
 
 
-def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(made: Path) -> None:
-    path = made / "root.pem"
+def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(genesis_dir: Path) -> None:
+    path = genesis_dir / "root.pem"
     before = path.read_bytes()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     again = invoke("keygen", "--out", path)
@@ -26,25 +26,25 @@ def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(made: Path) -
     assert path.read_bytes() == before
 
 
-def test_genesis_is_never_overwritten_and_a_missing_key_is_reported(made: Path) -> None:
-    arguments = ("--controller", "c", "--key", made / "global.pem", "--out", made / "genesis.bin")
-    before = (made / "genesis.bin").read_bytes()
-    again = invoke("genesis", "--root-key", made / "root.pem", *arguments)
+def test_genesis_is_never_overwritten_and_a_missing_key_is_reported(genesis_dir: Path) -> None:
+    arguments = ("--controller", "c", "--key", genesis_dir / "global.pem", "--out", genesis_dir / "genesis.bin")
+    before = (genesis_dir / "genesis.bin").read_bytes()
+    again = invoke("genesis", "--root-key", genesis_dir / "root.pem", *arguments)
     assert again.exit_code == 1
-    assert (made / "genesis.bin").read_bytes() == before
-    missing = invoke("genesis", "--root-key", made / "none.pem", *arguments)
+    assert (genesis_dir / "genesis.bin").read_bytes() == before
+    missing = invoke("genesis", "--root-key", genesis_dir / "none.pem", *arguments)
     assert missing.exit_code == 1
     assert "none.pem" in missing.output
 
 
 @pytest.mark.parametrize("command", ["check", "run"])
-def test_configuration_error_has_its_own_exit_code(made: Path, command: str) -> None:
-    path = made / "global.toml"
+def test_configuration_error_has_its_own_exit_code(genesis_dir: Path, command: str) -> None:
+    path = genesis_dir / "global.toml"
     path.write_text(path.read_text().replace('kind = "sqlite"', 'kind = "paper"'))
     result = invoke(command, "--config", path)
     assert result.exit_code == EXIT_CONFIG
     assert "log.kind is 'paper'" in result.output
-    missing = invoke(command, "--config", made / "nowhere.toml")
+    missing = invoke(command, "--config", genesis_dir / "nowhere.toml")
     assert missing.exit_code == (EXIT_TEMPFAIL if command == "run" else EXIT_CONFIG)
     assert "nowhere.toml" in missing.output
 
@@ -57,32 +57,32 @@ def test_configuration_error_has_its_own_exit_code(made: Path, command: str) -> 
     ],
 )
 def test_runtime_failure_is_not_reported_as_a_configuration_error(
-    made: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str, code: int
+    genesis_dir: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str, code: int
 ) -> None:
     async def fail(_: ControllerConfig, file: Path) -> None:
         raise error
 
     monkeypatch.setattr(app, "serve", fail)
-    result = invoke("run", "--config", made / "global.toml")
+    result = invoke("run", "--config", genesis_dir / "global.toml")
     assert result.exit_code == code
     assert text in result.output
 
 
-def test_an_etcd_binary_given_on_the_command_line_is_used(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_etcd_binary_given_on_the_command_line_is_used(genesis_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[ControllerConfig] = []
 
     async def note(config: ControllerConfig, file: Path) -> None:
         seen.append(config)
 
     monkeypatch.setattr(app, "serve", note)
-    path = made / "global.toml"
+    path = genesis_dir / "global.toml"
     assert invoke("run", "--config", path, "--etcd-binary", "/opt/etcd").exit_code == 0
     assert invoke("run", "--config", path).exit_code == 0
     assert [config.log.etcd_binary for config in seen] == ["/opt/etcd", "etcd"]
 
 
-def test_unknown_log_level_is_rejected_with_the_valid_levels(made: Path) -> None:
-    result = invoke("run", "--config", made / "global.toml", "--log-level", "loud")
+def test_unknown_log_level_is_rejected_with_the_valid_levels(genesis_dir: Path) -> None:
+    result = invoke("run", "--config", genesis_dir / "global.toml", "--log-level", "loud")
     assert result.exit_code == 2
     assert "warning" in result.output
 

@@ -32,7 +32,7 @@ from souverix.client import AsyncClient, ClientError, Context
 from souverix.console.app import Console, Renderer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
-from tests.unit.controller.operated import ROOT, ZONE, Operated
+from tests.unit.controller.operated import ROOT, ZONE, OperatorCli
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S
@@ -104,14 +104,14 @@ def fill(message: Any, odd: Odd) -> Any:
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
+async def cli_and_console(tmp_path: Path) -> AsyncIterator[tuple[OperatorCli, Console]]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         address = federation.address("global")
         async with (
             run_replica(load_config(federation.config_path("global"))) as replica,
             AsyncClient(Context(server=address)) as client,
         ):
-            operated = Operated(replica, address)
+            operated = OperatorCli(replica, address)
             async with asyncio.timeout(DEADLINE_S):
                 while "global" not in (await operated.run("get", "domains")).out:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
@@ -121,8 +121,10 @@ async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-async def test_unusual_node_values_do_not_break_lists_or_pages(served: tuple[Operated, Console], odd: Odd) -> None:
-    operated, console = served
+async def test_unusual_node_values_do_not_break_lists_or_pages(
+    cli_and_console: tuple[OperatorCli, Console], odd: Odd
+) -> None:
+    operated, console = cli_and_console
     await operated.done("set", "desired-state", "odd", "--version", "app=1", "--config", "app:x=1")
     for aspect in ASPECTS:
         await operated.write("nodes/odd", aspect_by_name(aspect), fill(getattr(event_pb2.Event(), aspect), odd))
@@ -139,16 +141,16 @@ async def test_unusual_node_values_do_not_break_lists_or_pages(served: tuple[Ope
     assert broken == {}
 
 
-async def test_a_value_that_is_too_deep_for_an_event_is_rejected(served: tuple[Operated, Console]) -> None:
-    operated, _ = served
+async def test_a_value_that_is_too_deep_for_an_event_is_rejected(cli_and_console: tuple[OperatorCli, Console]) -> None:
+    operated, _ = cli_and_console
     report = fill(node_pb2.ActualState(), ODD["deep"]._replace(levels=33))
     with pytest.raises(InvalidWrite, match="nested too deeply"):
         await operated.write("nodes/odd", ACTUAL_STATE, report)
     await operated.done("label", "node", "odd", "still=writable")
 
 
-async def test_operators_see_how_many_reports_were_dropped(served: tuple[Operated, Console]) -> None:
-    operated, _ = served
+async def test_operators_see_how_many_reports_were_dropped(cli_and_console: tuple[OperatorCli, Console]) -> None:
+    operated, _ = cli_and_console
     counts = event_pb2.Event().dropped_reports
     counts.over_budget = 7
     counts.last_time.FromDatetime(utc_now())

@@ -19,19 +19,19 @@ from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
+from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, OperatorCli
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S
 
 
 @pytest.fixture
-async def operated(tmp_path: Path) -> AsyncIterator[Operated]:
+async def operator_cli(tmp_path: Path) -> AsyncIterator[OperatorCli]:
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         path = federation.config_path("global")
         path.write_text(f'{path.read_text()}\n[access]\nmode = "enforce"\nadmins = ["{ADMIN}"]\n')
         async with run_replica(load_config(path)) as replica:
-            found = Operated(replica, federation.address("global"))
+            found = OperatorCli(replica, federation.address("global"))
             async with asyncio.timeout(DEADLINE_S):
                 # Served, and the federation has begun.
                 while "global" not in (await found.run("get", "domains", by=ADMIN)).out:  # noqa: ASYNC110
@@ -41,51 +41,51 @@ async def operated(tmp_path: Path) -> AsyncIterator[Operated]:
             yield found
 
 
-async def trouble(operated: Operated) -> None:
+async def trouble(operator_cli: OperatorCli) -> None:
     """Nodes of the zone with something the matter, one kind each."""
     for node in ("away", "hot", "old", "forged"):
-        await operated.done("create", "node", node, "--domain", ZONE)
+        await operator_cli.done("create", "node", node, "--domain", ZONE)
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     link.since.CopyFrom(timestamp(1))
-    await operated.write("nodes/away", "link_state", link)
+    await operator_cli.write("nodes/away", "link_state", link)
     hot = node_pb2.ActualState(components=running_app("1.0.0"))
     hot.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
-    await operated.write("nodes/hot", "actual_state", hot)
-    await operated.write("nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
-    await operated.done("set", "desired-state", "old", "--version", "app=2.0.0")
+    await operator_cli.write("nodes/hot", "actual_state", hot)
+    await operator_cli.write("nodes/old", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
+    await operator_cli.done("set", "desired-state", "old", "--version", "app=2.0.0")
     incident = reconnect_pb2.ReconnectIncident(kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1")
-    await operated.write("nodes/forged", "reconnect_incident", incident)
-    ping = await operated.run("command", "ping", "old", "-o", "json")
+    await operator_cli.write("nodes/forged", "reconnect_incident", incident)
+    ping = await operator_cli.run("command", "ping", "old", "-o", "json")
     command_id = json.loads(ping.out)["command"]["id"]
     failed = command_pb2.Delivery(command_id=command_id, node="old", state=command_pb2.DELIVERY_STATE_FAILED)
     failed.update_time.FromDatetime(utc_now())
-    await operated.write(f"commands/{command_id}/old", "delivery", failed)
+    await operator_cli.write(f"commands/{command_id}/old", "delivery", failed)
 
 
-async def test_suggested_commands_work_for_the_operator_of_the_items_domain(operated: Operated) -> None:
-    await trouble(operated)
+async def test_suggested_commands_work_for_the_operator_of_the_items_domain(operator_cli: OperatorCli) -> None:
+    await trouble(operator_cli)
     items: list[Any] = []
     async with asyncio.timeout(DEADLINE_S):
         while len(items) < 5:
-            listed = await operated.run("get", "attention", "--domain", ZONE, "-o", "json")
+            listed = await operator_cli.run("get", "attention", "--domain", ZONE, "-o", "json")
             items = json.loads(listed.out).get("items", [])
     for item in items:
-        assert (await operated.run("describe", "attention", item["id"])).exit_code == ExitCode.OK
+        assert (await operator_cli.run("describe", "attention", item["id"])).exit_code == ExitCode.OK
         program_name, *words = shlex.split(item["nextStep"])
         assert program_name == "souverixctl"
-        ran = await operated.run(*words)
+        ran = await operator_cli.run(*words)
         assert ran.exit_code == ExitCode.OK, (item["nextStep"], ran.err)
 
 
-async def test_a_node_is_found_by_its_bare_name_too(operated: Operated) -> None:
-    await operated.done("create", "node", "n1", "--domain", ZONE)
-    ran = await operated.run("get", "drift", "n1")
+async def test_a_node_is_found_by_its_bare_name_too(operator_cli: OperatorCli) -> None:
+    await operator_cli.done("create", "node", "n1", "--domain", ZONE)
+    ran = await operator_cli.run("get", "drift", "n1")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.splitlines()[1].split()[:2] == ["n1", ZONE]
 
 
-async def test_federation_wide_view_works_for_a_user_with_partial_access(operated: Operated) -> None:
-    ran = await operated.run("federation", "status")
+async def test_federation_wide_view_works_for_a_user_with_partial_access(operator_cli: OperatorCli) -> None:
+    ran = await operator_cli.run("federation", "status")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ZONE in ran.out
 
@@ -104,27 +104,27 @@ MISTYPED = [
 
 @pytest.mark.parametrize("line", MISTYPED)
 async def test_mistyped_name_is_reported_as_unknown_without_suggesting_a_role_binding(
-    operated: Operated, line: str
+    operator_cli: OperatorCli, line: str
 ) -> None:
     words = line.split()
-    told = await operated.run(*words)
+    told = await operator_cli.run(*words)
     assert "create role-binding" not in told.err
     assert re.search(r"not known|neither", told.err), told.err
-    admin = await operated.run(*words, by=ADMIN)
+    admin = await operator_cli.run(*words, by=ADMIN)
     assert admin.exit_code in (ExitCode.NOT_FOUND, ExitCode.CONFLICT), admin.err
     assert "not found" in admin.err
 
 
-async def test_user_with_partial_access_can_list_conflicts_without_a_domain(operated: Operated) -> None:
+async def test_user_with_partial_access_can_list_conflicts_without_a_domain(operator_cli: OperatorCli) -> None:
     for kind in ("conflicts", "commands", "audit"):
-        ran = await operated.run("get", kind)
+        ran = await operator_cli.run("get", kind)
         assert ran.exit_code == ExitCode.OK, ran.err
 
 
-async def test_denied_upload_reports_the_required_role(operated: Operated, tmp_path: Path) -> None:
+async def test_denied_upload_reports_the_required_role(operator_cli: OperatorCli, tmp_path: Path) -> None:
     payload = tmp_path / "gateway.deb"
     payload.write_bytes(b"gateway")
     artifact = (f"{ZONE}/a", "--kind", "package", "--component", "c", "--component-version", "1")
-    ran = await operated.run("create", "artifact", *artifact, "--payload", str(payload), by="user:nobody")
+    ran = await operator_cli.run("create", "artifact", *artifact, "--payload", str(payload), by="user:nobody")
     assert ran.exit_code == ExitCode.DENIED
     assert "requires the operator role" in ran.err

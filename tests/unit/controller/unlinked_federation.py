@@ -15,12 +15,12 @@ from controller.rpc.host import Feature
 from federation.rules.root_succession import sign_succession
 from souverix.v1 import authority_pb2, signing_key_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
+from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, build_controller_config
 
 FEATURES = tuple(each.install for each in (peers, domains, rollouts, conflicts, audit))
 
 
-class Federation:
+class UnlinkedFederation:
     """Controllers below one root key."""
 
     def __init__(self, directory: Path) -> None:
@@ -61,7 +61,7 @@ class Federation:
     def add(self, name: str, domain: str, parent: str = "") -> Controller:
         """Adds a controller, without starting it. `parent` is the name of its parent."""
         above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
-        config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
+        config = build_controller_config(name, domain, self.directory / name, self.root.public_key, parent=above)
         controller = Controller(config, Ed25519Signer.generate(), self.features, scripted=ScriptedLinks())
         controller.scripted.controllers = self.controllers
         self.controllers[name] = controller
@@ -81,9 +81,9 @@ class Federation:
 
 
 @contextlib.asynccontextmanager
-async def federation_in(directory: Path) -> AsyncIterator[Federation]:
+async def run_unlinked_federation(directory: Path) -> AsyncIterator[UnlinkedFederation]:
     """Runs a federation while the block runs."""
-    federation = Federation(directory)
+    federation = UnlinkedFederation(directory)
     try:
         yield federation
     finally:

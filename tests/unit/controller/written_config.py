@@ -58,7 +58,7 @@ enrollment = "open"
 """
 
 
-def loaded(directory: Path, text: str) -> ControllerConfig:
+def load_config_text(directory: Path, text: str) -> ControllerConfig:
     """Returns the configuration that a controller reads from a text."""
     path = directory / "controller.toml"
     path.write_text(text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.federation.sealed_tree import Tree
+from tests.unit.federation.sealed_tree import CompromisedTree
 
 
 @pytest.fixture
@@ -23,6 +23,6 @@ def region(root: MemoryController) -> MemoryController:
 
 
 @pytest.fixture
-def tree() -> Tree:
+def tree() -> CompromisedTree:
     """A root, a region and a zone."""
-    return Tree()
+    return CompromisedTree()

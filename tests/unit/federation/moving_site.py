@@ -11,18 +11,18 @@ from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1.node_pb2 import ActualState
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 
 
-class Site:
+class MovingSite:
     """The zone below region a has a node, and has stopped writing to move below the root. The root has none of it."""
 
     def __init__(self) -> None:
         self.root = root = root_controller()
-        self.region = controller_below(root, "a-control", "a")
-        self.zone = zone = controller_below(self.region, "zone-control", "zone")
+        self.region = child_controller(root, "a-control", "a")
+        self.zone = zone = child_controller(self.region, "zone-control", "zone")
         root.receive_from(self.region)
         root.submit(lambda p: moves.start_move(p, DomainMove(source="zone", parent=ROOT, successor="new")))
         offer = MoveReply(offer=ParentOffer(controller=root.name))

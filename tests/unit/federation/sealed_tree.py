@@ -13,19 +13,19 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
-class Tree:
+class CompromisedTree:
     """A root, a region and a zone whose controller is compromised."""
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region-a-control", "region-a")
-        self.zone = controller_below(self.region, "edge-a1-control", ZONE)
+        self.region = child_controller(self.root, "region-a-control", "region-a")
+        self.zone = child_controller(self.region, "edge-a1-control", ZONE)
         self.root.receive_from(self.region)
 
     def observer(self) -> MemoryController:
@@ -33,7 +33,7 @@ class Tree:
         return MemoryController("observer", ROOT, self.root.root_signer)
 
 
-def version(state: FederationState, key: Key = POLICY) -> str:
+def winning_version(state: FederationState, key: Key = POLICY) -> str:
     winner = state.winner(key)
     return winner.body().version if winner is not None else ""
 
@@ -53,7 +53,7 @@ def runs_of(*controllers: MemoryController) -> list[event_pb2.Run]:
     ]
 
 
-def taken(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Receipt:
+def receive_batch(at: MemoryController, run: event_pb2.Run, peer: str = "a peer") -> Receipt:
     def receive(proposal: Proposal) -> Receipt:
         return proposal.receive(peer, run)
 
@@ -72,7 +72,7 @@ def facts(state: FederationState) -> dict[str, object]:
     }
 
 
-def held_by_old_key(tree: Tree) -> event_pb2.Run:
+def held_by_old_key(tree: CompromisedTree) -> event_pb2.Run:
     """Returns a run at the region that was signed with an old key, before the region knew about the new one."""
     old = tree.zone.signer
     event = event_pb2.Event(
@@ -85,14 +85,14 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         events=[event],
         seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
-    assert taken(tree.region, run) is Receipt.ACCEPTED
+    assert receive_batch(tree.region, run) is Receipt.ACCEPTED
     tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"
     return run
 
 
-def decide(
+def write_batch_decision(
     by: MemoryController, run: event_pb2.Run, decision_: controller_pb2.BatchDecision, **changes: object
 ) -> None:
     decision = facts_pb2.UnappliedBatchDecision(

@@ -20,13 +20,13 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, read_on
+from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
 
 #: Maximum number of frames in one exchange. More mean that the two sides never finish.
 MAX_FRAMES = 10_000
 
 
-class Side:
+class SessionEnd:
     """One side: a controller, its session, and the requests of the session."""
 
     #: Number of commits that are read at once. It is small, so that short logs need several reads.
@@ -114,7 +114,7 @@ class Side:
 
     def _compare(self, answer: Any) -> None:
         assert self._comparing is not None
-        outcome = read_on(self._comparing, self.controller.read, answer)
+        outcome = continue_fork_search(self._comparing, self.controller.read, answer)
         if isinstance(outcome, sync_pb2.FindFork):
             self.carry_out([Send(sync_pb2.Frame(find_fork=outcome))])
         elif isinstance(outcome, sync_pb2.ShowRun):
@@ -130,12 +130,14 @@ class Side:
     def _pass(self, frame: sync_pb2.Frame) -> None:
         if frame.HasField("find_fork"):
             answer = fork_search.answer_find_fork(self.controller.state, frame.find_fork)
-            found = read_on(answer, self.controller.read)
+            found = continue_fork_search(answer, self.controller.read)
             self.carry_out([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
-            shown = read_on(fork_search.answer_show_run(self.controller.state, frame.show_run), self.controller.read)
+            shown = continue_fork_search(
+                fork_search.answer_show_run(self.controller.state, frame.show_run), self.controller.read
+            )
             self.carry_out([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)
@@ -179,7 +181,7 @@ class Side:
         return [run for frame in self.sent for run in frame.runs.runs]
 
 
-def exchange(*sides: Side) -> None:
+def exchange_frames(*sides: SessionEnd) -> None:
     """Exchanges frames between two sides until both have nothing more to send."""
     one, other = sides
     for _ in range(MAX_FRAMES):
@@ -192,29 +194,29 @@ def exchange(*sides: Side) -> None:
     raise AssertionError(f"two sides exchanged {MAX_FRAMES} frames and were not done")
 
 
-def opened(
+def open_session(
     child: MemoryController,
     parent: MemoryController,
     child_settings: dict[str, object] | None = None,
     parent_settings: dict[str, object] | None = None,
-) -> tuple[Side, Side]:
+) -> tuple[SessionEnd, SessionEnd]:
     """Returns the two sides of a new session, after the first handshake message."""
-    below = Side(child, parent, PeerRole.PARENT, **(child_settings or {}))
-    above = Side(parent, child, PeerRole.CHILD, **(parent_settings or {}))
+    below = SessionEnd(child, parent, PeerRole.PARENT, **(child_settings or {}))
+    above = SessionEnd(parent, child, PeerRole.CHILD, **(parent_settings or {}))
     for side in (below, above):
         side.carry_out(side.session.on_open(side.now_ms, side.clock))
     return below, above
 
 
-def connected(
+def connect_and_sync(
     child: MemoryController,
     parent: MemoryController,
     parent_settings: dict[str, object] | None = None,
     **settings: object,
-) -> tuple[Side, Side]:
+) -> tuple[SessionEnd, SessionEnd]:
     """Returns the two sides of a session that has nothing more to do."""
-    sides = opened(child, parent, settings, parent_settings)
-    exchange(*sides)
+    sides = open_session(child, parent, settings, parent_settings)
+    exchange_frames(*sides)
     return sides
 
 
@@ -224,6 +226,6 @@ def write_node(controller: MemoryController, domain: str, size: int = 1) -> None
     controller.submit(lambda p: p.write(domain, "nodes/n1", NODE_SPEC, spec, principal="user:a"))
 
 
-def versions(controller: MemoryController, domain: str) -> set[str]:
+def policy_versions(controller: MemoryController, domain: str) -> set[str]:
     """Returns the versions of a domain's policy at a controller, including concurrent ones."""
     return {w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))}

@@ -10,7 +10,7 @@ from federation.sync.link.transport import PeerPath
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
 from tests.support.fakes.federation_fixture import MemoryController
-from tests.unit.federation.session_wire import Side
+from tests.unit.federation.session_wire import SessionEnd
 
 STEP_MS = 20
 
@@ -18,7 +18,7 @@ STEP_MS = 20
 HEADER_BYTES = 90
 
 
-class End(Side):
+class End(SessionEnd):
     """A side whose frames pass its transport. Its clock may differ from the line's time."""
 
     commits_a_reading = 1000
@@ -32,7 +32,7 @@ class End(Side):
                 super().carry_out([effect])
 
 
-class SlowLine:
+class SlowLink:
     """A child and its parent. They connect again as soon as a session has ended."""
 
     def __init__(

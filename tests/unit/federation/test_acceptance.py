@@ -12,19 +12,25 @@ from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
+from tests.support.fakes.federation_fixture import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    root_controller,
+    sign_test_genesis,
+)
 
 #: Of runs whose seal does not matter.
 SEAL = event_pb2.Seal()
 
 
-def pending(reason: str) -> str:
+def pending_reason(reason: str) -> str:
     """The reason of a run that later facts may bring into effect."""
     assert reason in PENDING_REASONS
     return reason
 
 
-def refused(reason: str) -> str:
+def quarantine_reason(reason: str) -> str:
     """The reason of a run that is quarantined."""
     assert reason not in PENDING_REASONS
     return reason
@@ -57,7 +63,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def last_run(controller: MemoryController) -> event_pb2.Run:
@@ -76,7 +82,7 @@ def test_genesis_signed_by_the_root_key_activates_the_root_controller(root: Memo
 
 def test_genesis_signed_by_another_root_key_stays_pending(root: MemoryController) -> None:
     stranger = MemoryController("stranger", "anywhere", Ed25519Signer.generate())
-    assert Judge(stranger).run(root.commits[0].runs[0]) == pending("ROOT_UNKNOWN")
+    assert Judge(stranger).run(root.commits[0].runs[0]) == pending_reason("ROOT_UNKNOWN")
     assert stranger.state.authority.records == {}
 
 
@@ -92,7 +98,7 @@ def test_genesis_is_valid_only_as_the_first_event_of_its_stream(
 
 
 def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
-    genesis = genesis_of(root.root_signer, root.name, root.signer)
+    genesis = sign_test_genesis(root.root_signer, root.name, root.signer)
     event = event_pb2.Event(subject="domains/global", genesis=genesis)
     for stream in (
         StreamId("region-a", root.identity.origin, Lane.CONTROL),
@@ -109,7 +115,7 @@ def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
 def test_run_waits_until_its_key_is_known(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
-    assert Judge(newcomer).run(last_run(region)) == pending("KEY_UNKNOWN")
+    assert Judge(newcomer).run(last_run(region)) == pending_reason("KEY_UNKNOWN")
     assert Judge(root).run(last_run(region)) == ""
 
 
@@ -118,7 +124,7 @@ def test_run_with_a_forged_seal_is_quarantined(root: MemoryController, region: M
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
     forged.seal.signature = bytes(64)
-    assert Judge(root).run(forged) == refused("SEAL_INVALID")
+    assert Judge(root).run(forged) == quarantine_reason("SEAL_INVALID")
 
 
 def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
@@ -134,7 +140,7 @@ def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> No
 
 def test_run_in_an_undeclared_domain_waits(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("edge-a9", "v1")
-    assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).run(last_run(region)) == pending_reason("DOMAIN_UNKNOWN")
 
 
 def test_declaration_within_the_writers_subtree_creates_the_domain(
@@ -149,21 +155,21 @@ def test_declaration_outside_the_writers_subtree_creates_no_domain(
 ) -> None:
     region.receive_from(root)
     region.declare("stolen", ROOT)
-    assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
+    assert Judge(root).run(last_run(region)) == pending_reason("DOMAIN_UNKNOWN")
 
 
 @pytest.mark.parametrize("domain", [ROOT, "region-b"])
 def test_writer_is_limited_to_its_own_subtree(root: MemoryController, region: MemoryController, domain: str) -> None:
     root.declare("region-b", ROOT)
     region.write_policy(domain, "v1")
-    assert Judge(root).run(last_run(region)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).run(last_run(region)) == quarantine_reason("OUT_OF_SCOPE")
 
 
 def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     root: MemoryController, region: MemoryController
 ) -> None:
     """Another region grants keys to a name that is taken: a key of its own, and the very key of the first."""
-    other = controller_below(root, "region-b-control", "region-b")
+    other = child_controller(root, "region-b-control", "region-b")
     namesake = MemoryController(region.name, "region-b", root.root_signer)
     for controller in (namesake, region):
         grant = facts_pb2.KeyGrant(
@@ -179,7 +185,7 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     region.write_policy("region-a", "v1")
     assert Judge(root).run(last_run(region)) == ""
     namesake.write_policy("region-a", "v1")
-    assert Judge(root).run(last_run(namesake)) == refused("OUT_OF_SCOPE")
+    assert Judge(root).run(last_run(namesake)) == quarantine_reason("OUT_OF_SCOPE")
     namesake.write_policy("cell-b", "v1")
     assert Judge(root).run(last_run(namesake)) == ""
 
@@ -195,7 +201,7 @@ def authority_run(writer: MemoryController, domain: str, record: authority_pb2.A
 def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryController) -> None:
     record = region.state.authority.records["region-a"]
     run = authority_run(region, "region-a", record)
-    assert Judge(root).event(run) == refused("SELF_GRANT")
+    assert Judge(root).event(run) == quarantine_reason("SELF_GRANT")
 
 
 def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
@@ -208,7 +214,7 @@ def test_only_the_root_can_declare_its_own_ca(root: MemoryController, region: Me
     assert Judge(root).event(authorities_run(root, ROOT)) == ""
     assert Judge(root).event(authorities_run(root, "region-a")) == ""
     self_made = authorities_run(region, "region-a")
-    assert Judge(root).event(self_made) == refused("SELF_GRANT")
+    assert Judge(root).event(self_made) == quarantine_reason("SELF_GRANT")
 
 
 def test_grant_in_another_domains_stream_is_quarantined(root: MemoryController, region: MemoryController) -> None:
@@ -216,7 +222,7 @@ def test_grant_in_another_domains_stream_is_quarantined(root: MemoryController, 
     region.declare("edge-a2", "region-a")
     root.receive_from(region)
     run = authority_run(region, "edge-a1", region.state.authority.records["edge-a2"])
-    assert Judge(root).event(run) == refused("WRONG_DOMAIN")
+    assert Judge(root).event(run) == quarantine_reason("WRONG_DOMAIN")
 
 
 def test_domain_keeps_its_parent(root: MemoryController, region: MemoryController) -> None:
@@ -226,7 +232,7 @@ def test_domain_keeps_its_parent(root: MemoryController, region: MemoryControlle
     moved.CopyFrom(region.state.authority.records["edge-a1"])
     moved.parent = ROOT
     run = authority_run(region, "edge-a1", moved)
-    assert Judge(root).event(run) == refused("PARENT_CHANGED")
+    assert Judge(root).event(run) == quarantine_reason("PARENT_CHANGED")
 
 
 def policy_with_term(term: tuple[int, ...]) -> tuple[StreamId, Write]:
@@ -300,24 +306,24 @@ def admission_run(writer: MemoryController, domain: str, **fields: object) -> ev
 def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     root.receive_from(region)
     assert Judge(root).event(admission_run(region, "edge-a1")) == ""
     assert Judge(root).event(admission_run(zone, "edge-a1", controller=zone.name)) == ""
     run = admission_run(zone, "edge-a1", controller=region.name)
-    assert Judge(root).event(run) == refused("NOT_ABOVE_ORIGIN")
+    assert Judge(root).event(run) == quarantine_reason("NOT_ABOVE_ORIGIN")
 
 
 def test_timestamp_cap_for_an_unknown_origin_waits(root: MemoryController, region: MemoryController) -> None:
     run = admission_run(region, "region-a")
-    assert Judge(root).event(run) == pending("KEY_UNKNOWN")
+    assert Judge(root).event(run) == pending_reason("KEY_UNKNOWN")
 
 
 @pytest.mark.parametrize("lane", [0, 99])
 def test_timestamp_cap_without_a_valid_lane_is_harmless(
     root: MemoryController, region: MemoryController, lane: int
 ) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     assert zone.state.authority.get_path("edge-a1") is not None
     root.receive_from(region)
     record = facts_pb2.Admission(controller=zone.name, incarnation="1", lane=lane)
@@ -326,4 +332,4 @@ def test_timestamp_cap_without_a_valid_lane_is_harmless(
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())
     assert write is not None
     verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
-    assert verdict == refused("LANE_UNKNOWN")
+    assert verdict == quarantine_reason("LANE_UNKNOWN")

@@ -11,7 +11,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import write_node
 
 NOW_MS = 1_000
@@ -19,7 +19,7 @@ NOW_MS = 1_000
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     write_node(region, "region-a")
     write_node(region, "region-a")
     return region

@@ -14,7 +14,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def scope_of(controller: MemoryController, role: PeerRole, peer_domain: str) -> LinkScope:
@@ -41,7 +41,7 @@ def up(region: MemoryController) -> LinkScope:
     return scope_of(region, PeerRole.PARENT, "global")
 
 
-def selected(
+def select_for_bundle(
     controller: MemoryController, scope: LinkScope, held: dict[StreamId, int], step: int = 3
 ) -> Iterator[event_pb2.Run]:
     """The runs of a bundle, the log being read a few commits at a time."""
@@ -55,7 +55,7 @@ def selected(
 
 def own_runs(region: MemoryController) -> list[event_pb2.Run]:
     """The runs of a bundle that the region itself wrote."""
-    runs = selected(region, up(region), {})
+    runs = select_for_bundle(region, up(region), {})
     return [run for run in runs if run.stream.controller == region.name]
 
 
@@ -67,7 +67,7 @@ def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, re
     for number in range(7):
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
-    runs = list(selected(region, up(region), {}))
+    runs = list(select_for_bundle(region, up(region), {}))
     assert set(take_in(root, region.name, runs)) <= {Receipt.ACCEPTED, Receipt.DUPLICATE}
     for stream, held in region.state.streams.items():
         if up(region).is_sent(stream) and stream.origin.controller != root.name:
@@ -77,10 +77,10 @@ def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, re
 
 def test_next_bundle_omits_acknowledged_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
-    take_in(root, region.name, list(selected(region, up(region), {})))
+    take_in(root, region.name, list(select_for_bundle(region, up(region), {})))
     said = stream_positions(root.state, down(root).is_accepted)
     region.write_policy("region-a", "second")
-    runs = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
+    runs = list(select_for_bundle(region, up(region), clamp_peer_positions(said, region.state)))
     assert sum(len(run.events) for run in runs) == 1
 
 
@@ -108,7 +108,7 @@ def test_log_is_read_once_in_order(region: MemoryController) -> None:
 
 
 def test_audit_events_are_not_sent_downstream(root: MemoryController, region: MemoryController) -> None:
-    runs = list(selected(root, down(root), {}))
+    runs = list(select_for_bundle(root, down(root), {}))
     assert runs
     assert Lane.AUDIT not in {Lane(run.stream.lane) for run in runs}
 
@@ -127,7 +127,7 @@ def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController,
 def test_checker_classifies_runs_without_applying_them(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     region.write_policy("region-a", "second")
-    runs = list(selected(region, up(region), {}, step=1))
+    runs = list(select_for_bundle(region, up(region), {}, step=1))
     before = root.state.next_offset
     follower = BundleChecker(down(root))
     assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
@@ -140,7 +140,7 @@ def test_checker_classifies_runs_without_applying_them(root: MemoryController, r
 def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryController) -> None:
     for version in ("first", "second", "third"):
         region.write_policy("region-a", version)
-    *_, last = [r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
+    *_, last = [r for r in select_for_bundle(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
     follower = BundleChecker(down(root))
     assert follower.classify(last) is RunStatus.GAP
     [missing] = follower.missing.values()
@@ -152,7 +152,7 @@ def test_different_events_with_the_same_sequence_numbers_indicate_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    runs = list(selected(region, up(region), {}))
+    runs = list(select_for_bundle(region, up(region), {}))
     take_in(root, region.name, runs)
     run = event_pb2.Run()
     run.CopyFrom(runs[-1])
@@ -181,11 +181,11 @@ def test_seal_that_does_not_match_its_known_key_is_forged(root: MemoryController
 
 
 def test_child_can_send_only_its_own_subtree(root: MemoryController, region: MemoryController) -> None:
-    other = controller_below(root, "region-b-control", "region-b")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "theirs")
     [run] = [
         r
-        for r in selected(other, scope_of(other, PeerRole.PARENT, "global"), {})
+        for r in select_for_bundle(other, scope_of(other, PeerRole.PARENT, "global"), {})
         if r.stream.domain == "region-b" and r.stream.controller == other.name
     ]
     assert BundleChecker(down(root)).classify(run) is RunStatus.DECLINED
@@ -218,7 +218,7 @@ def test_peer_position_is_clamped_to_the_local_position(region: MemoryController
     assert held == said.sequence - 10
 
 
-def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleChecker:
+def check_bundle(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleChecker:
     follower = BundleChecker(down(controller))
     assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
     return follower
@@ -229,8 +229,8 @@ def test_second_pass_reuses_verification_results(
 ) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
-    runs = list(selected(region, up(region), {}, step=1))
-    again = followed(root, runs).second_pass()
+    runs = list(select_for_bundle(region, up(region), {}, step=1))
+    again = check_bundle(root, runs).second_pass()
 
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a seal was computed again")
@@ -256,10 +256,10 @@ def test_second_pass_does_not_preverify_runs_that_overlap_stored_events(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    take_in(root, region.name, list(selected(region, up(region), {})))
+    take_in(root, region.name, list(select_for_bundle(region, up(region), {})))
     region.write_policy("region-a", "second")
     runs = own_runs(region)
-    again = followed(root, runs).second_pass()
+    again = check_bundle(root, runs).second_pass()
     overlapping = [run for run in runs if run.first_sequence <= held_of(root, run)]
     assert overlapping
     assert [again.verify_run(run) for run in overlapping] == [None] * len(overlapping)

@@ -12,8 +12,8 @@ from federation.sync.verification import DigestHistory, PeerVerification, Verdic
 from federation.writes.repair import truncate
 from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
 from tests.support.fakes.federation_fixture import MemoryController
-from tests.unit.federation.sealed_tree import ZONE, Tree
-from tests.unit.federation.session_wire import Side, exchange, write_node
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
+from tests.unit.federation.session_wire import SessionEnd, exchange_frames, write_node
 
 SECTION = Section(ZONE, NODE_SPEC.lane)
 
@@ -34,14 +34,14 @@ def forge(stolen: MemoryController, genuine_at: MemoryController, victim: Memory
     victim.receive(stolen.name, last_run)
 
 
-def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> Side:
+def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> SessionEnd:
     """Runs a session with state verification, and returns the child's side."""
     at_parent = new_verification(parent)
-    below = Side(child, parent, PeerRole.PARENT, lambda _: verification)
-    above = Side(parent, child, PeerRole.CHILD, lambda _: at_parent)
+    below = SessionEnd(child, parent, PeerRole.PARENT, lambda _: verification)
+    above = SessionEnd(parent, child, PeerRole.CHILD, lambda _: at_parent)
     for side in (below, above):
         side.carry_out(side.session.on_open(side.now_ms, side.clock))
-    exchange(below, above)
+    exchange_frames(below, above)
     return below
 
 
@@ -51,7 +51,7 @@ def new_verification(controller: MemoryController) -> PeerVerification:
 
 @pytest.mark.parametrize("case", ["lagging child", "rolled-back parent"])
 def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root = tree.root
     if case == "lagging child":
         stolen, victim = tree.region, tree.zone
@@ -79,7 +79,7 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
 
 
 def test_a_mismatch_without_a_fork_drops_nothing() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root, region = tree.root, tree.region
     forge(tree.zone, tree.observer(), region)
     root.receive_from(region)

@@ -17,10 +17,10 @@ from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER
-from tests.simulation.run import play
+from tests.simulation.run import simulate_fleet
 from tests.support.examples import seeds
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.support.fakes.federation_store import MemoryStore, contents
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.federation_store import MemoryStore, state_contents
 
 
 def fresh_of(controller: MemoryController) -> FederationState:
@@ -36,7 +36,7 @@ def etags(state: FederationState) -> dict[tuple[str, str], str]:
 
 
 def check(found: FederationState, expected: FederationState) -> None:
-    one, other = contents(found), contents(expected)
+    one, other = state_contents(found), state_contents(expected)
     for what, value in other.items():
         assert one[what] == value, what
     assert etags(found) == etags(expected)
@@ -49,7 +49,7 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
 @seeds(4, thorough=15)
 def test_checkpoint_and_tail_match_a_full_replay_under_injected_faults(seed: int) -> None:
     chance = random.Random(seed)
-    for controller in play(seed).controllers:
+    for controller in simulate_fleet(seed).controllers:
         fresh = partial(FederationState, controller.name, VERIFIER, ROOT_KEY.public_key)
         store, state, expected = MemoryStore(), fresh(), fresh()
         store.follow(state)
@@ -74,8 +74,8 @@ def _happens(chance: random.Random) -> bool:
 
 def test_pending_and_rejected_runs_are_preserved() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     store = MemoryStore()

@@ -10,12 +10,19 @@ from federation.sync.child_limits import DAY_MS, ChildBudget, DataCategory, Limi
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController
-from tests.unit.federation.session_wire import Side, connected, exchange, opened, versions, write_node
+from tests.unit.federation.session_wire import (
+    SessionEnd,
+    connect_and_sync,
+    exchange_frames,
+    open_session,
+    policy_versions,
+    write_node,
+)
 
 HOUR_MS = DAY_MS // 24
 
 
-def waiting(budget: ChildBudget, now_ms: int) -> set[DataCategory]:
+def throttled_categories(budget: ChildBudget, now_ms: int) -> set[DataCategory]:
     return {wait.data for wait in budget.throttles(now_ms)}
 
 
@@ -37,24 +44,24 @@ def test_exhausted_limit_is_reported_and_recovers_after_an_hour() -> None:
     (wait,) = budget.throttles(0)
     assert (wait.data, wait.until_ms) == (DataCategory.REPORTS, HOUR_MS + 1)
     assert wait.reason == "daily limit of 2400 events reached for state and telemetry"
-    assert waiting(budget, HOUR_MS - 1) == {DataCategory.REPORTS}
-    assert waiting(budget, HOUR_MS + 1) == set()
+    assert throttled_categories(budget, HOUR_MS - 1) == {DataCategory.REPORTS}
+    assert throttled_categories(budget, HOUR_MS + 1) == set()
 
 
 def test_reports_do_not_block_commands_or_audit_events() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=100), {}, 0)
     budget.charge(DataCategory.REPORTS, 1000, 0)
-    assert waiting(budget, 0) == {DataCategory.REPORTS}
+    assert throttled_categories(budget, 0) == {DataCategory.REPORTS}
     budget.charge(DataCategory.RECORDS, 100, 0)
-    assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.RECORDS}
+    assert throttled_categories(budget, 0) == {DataCategory.REPORTS, DataCategory.RECORDS}
 
 
 def test_bytes_and_blobs_have_separate_limits() -> None:
     budget = ChildBudget(lambda: ChildLimit(event_bytes_per_day=1000, blob_bytes_per_day=10), {}, 0)
     budget.charge(DataCategory.REPORTS, 1, 1000)
-    assert waiting(budget, 0) == {DataCategory.REPORTS}
+    assert throttled_categories(budget, 0) == {DataCategory.REPORTS}
     budget.charge(DataCategory.BLOBS, 0, 10)
-    assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.BLOBS}
+    assert throttled_categories(budget, 0) == {DataCategory.REPORTS, DataCategory.BLOBS}
 
 
 def test_usage_survives_a_restart() -> None:
@@ -87,8 +94,10 @@ def budget(root: MemoryController) -> ChildBudget:
     return ChildBudget(lambda: read_child_limit(root.state, ROOT, "region-a"), {}, START_MS)
 
 
-def linked(region: MemoryController, root: MemoryController, budget: ChildBudget) -> tuple[Side, Side]:
-    return connected(region, root, {"get_budget": lambda _: budget})
+def connect_with_budget(
+    region: MemoryController, root: MemoryController, budget: ChildBudget
+) -> tuple[SessionEnd, SessionEnd]:
+    return connect_and_sync(region, root, {"get_budget": lambda _: budget})
 
 
 def write_nodes(region: MemoryController, count: int) -> None:
@@ -96,7 +105,7 @@ def write_nodes(region: MemoryController, count: int) -> None:
         write_node(region, "region-a")
 
 
-def received(controller: MemoryController, lane: Lane) -> int:
+def count_received(controller: MemoryController, lane: Lane) -> int:
     """Returns how many events of the region a controller has."""
     return sum(
         held.received
@@ -109,17 +118,17 @@ def test_child_over_its_limit_defers_reports_but_sends_commands(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
-    below, above = linked(region, root, budget)
+    below, above = connect_with_budget(region, root, budget)
     write_nodes(region, 5)
     below.wake()
-    exchange(below, above)
-    assert received(root, Lane.STATE) == 5
+    exchange_frames(below, above)
+    assert count_received(root, Lane.STATE) == 5
     write_nodes(region, 3)
     region.write_policy("region-a", "v7")
     below.wake()
-    exchange(below, above)
-    assert received(root, Lane.STATE) == 5
-    assert versions(root, "region-a") == {"v7"}
+    exchange_frames(below, above)
+    assert count_received(root, Lane.STATE) == 5
+    assert policy_versions(root, "region-a") == {"v7"}
     assert [wait.data for wait in below.session.throttles] == [DataCategory.REPORTS]
     assert not below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 3
@@ -129,18 +138,18 @@ def test_child_sends_deferred_events_when_its_limit_allows(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
-    below, above = linked(region, root, budget)
+    below, above = connect_with_budget(region, root, budget)
     write_nodes(region, 5)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     write_nodes(region, 3)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     until_ms = below.session.throttles[0].until_ms
     root.now_ms = region.now_ms = until_ms
     above.carry_out(above.session.on_ingested((), 0, root.now_ms))
-    exchange(below, above)
-    assert received(root, Lane.STATE) == 8
+    exchange_frames(below, above)
+    assert count_received(root, Lane.STATE) == 8
     assert below.session.is_in_sync
     assert below.closed is None
 
@@ -150,15 +159,15 @@ def test_raised_limit_applies_immediately(
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))
     write_nodes(region, 2)
-    below, above = linked(region, root, budget)
+    below, above = connect_with_budget(region, root, budget)
     write_nodes(region, 4)
     below.wake()
-    exchange(below, above)
-    assert received(root, Lane.STATE) == 2
+    exchange_frames(below, above)
+    assert count_received(root, Lane.STATE) == 2
     declare(root, ChildLimit(events_per_day=100))
     above.tick()
-    exchange(below, above)
-    assert received(root, Lane.STATE) == 6
+    exchange_frames(below, above)
+    assert count_received(root, Lane.STATE) == 6
 
 
 def test_limits_are_enforced_on_a_child_that_ignores_them(
@@ -166,7 +175,7 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))
     write_nodes(region, 2)
-    below, above = linked(region, root, budget)
+    below, above = connect_with_budget(region, root, budget)
     for _ in range(3):
         write_nodes(region, 2)
         below.session.throttles = ()
@@ -175,11 +184,11 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
             above.take(type(below.sent[0]).FromString(frame))
         below.outgoing.clear()
         above.outgoing.clear()  # An old child ignores what it is told.
-    assert received(root, Lane.STATE) == 2
-    again = opened(region, root, None, {"get_budget": lambda _: budget})
-    exchange(*again)
-    assert received(root, Lane.STATE) == 2
+    assert count_received(root, Lane.STATE) == 2
+    again = open_session(region, root, None, {"get_budget": lambda _: budget})
+    exchange_frames(*again)
+    assert count_received(root, Lane.STATE) == 2
     declare(root)
     again[1].tick()
-    exchange(*again)
-    assert received(root, Lane.STATE) == 8
+    exchange_frames(*again)
+    assert count_received(root, Lane.STATE) == 8

@@ -20,15 +20,15 @@ from federation.writes.stream_revocation import decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, continue_fork_search
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 
 
 def scope_of(at: MemoryController, role: PeerRole, peer: MemoryController) -> LinkScope:
     return LinkScope(at.state, at.identity.domain, at.name, role, peer.name, peer.identity.domain)
 
 
-def replace_region_key(tree: Tree) -> None:
+def replace_region_key(tree: CompromisedTree) -> None:
     signer = Ed25519Signer.generate()
     tree.root.expel(tree.region.name)
     tree.root.grant_key(tree.region.name, signer.public_key)
@@ -37,7 +37,7 @@ def replace_region_key(tree: Tree) -> None:
     tree.region.go_on()
 
 
-def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(tree: Tree) -> None:
+def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(tree: CompromisedTree) -> None:
     region = tree.region
     end, identity, signer = len(region.commits), region.identity, region.signer
     replace_region_key(tree)
@@ -52,7 +52,7 @@ def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(
         region.write_policy(ZONE, "signed with the revoked key")
 
 
-def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: Tree) -> None:
+def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: CompromisedTree) -> None:
     tree.root.receive_from(tree.region)
     tree.region.go_on_after("1")
     tree.region.submit(recovery.record_restore)
@@ -62,7 +62,7 @@ def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: Tree) -
     assert recovery.is_recovering(tree.region.state, tree.region.identity)
 
 
-def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(tree: Tree) -> None:
+def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(tree: CompromisedTree) -> None:
     region, zone = tree.region, tree.zone
     zone.write_policy(ZONE, "v1")
     stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
@@ -77,7 +77,7 @@ def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_o
     assert tracker.needs_new_comparison(tree_changed=True)
 
 
-def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> None:
+def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: CompromisedTree) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     stream, end = StreamId(ZONE, zone.identity.origin, Lane.CONTROL), len(zone.commits)
     zone.write_policy(ZONE, "upstream version")
@@ -88,15 +88,15 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
     region.receive_from(zone)
     detector = BundleForkDetector(scope_of(region, PeerRole.PARENT, root), region.identity.incarnation)
 
-    read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
-    read_on(detector.add_run(run), region.read)
+    continue_fork_search(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+    continue_fork_search(detector.add_run(run), region.read)
 
     search = detector.compare()
-    assert read_on(search, region.read) == run
-    assert read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
+    assert continue_fork_search(search, region.read) == run
+    assert continue_fork_search(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
 
 
-def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
+def test_write_wins_and_is_announced_once_its_term_arrives(tree: CompromisedTree) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     key, body = Key(ZONE, "nodes/n1", ACTUAL_STATE), node_pb2.ActualState()
     root.receive_from(region)
@@ -116,7 +116,7 @@ def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
     assert key in applied.keys
 
 
-def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
+def test_reappended_write_with_a_future_timestamp_is_capped(tree: CompromisedTree) -> None:
     root = tree.root
     root.write_policy(ROOT, "v1")
     [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
@@ -128,7 +128,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
     assert find_pending_timestamp_caps(root.state, ROOT, root.now_ms)
 
 
-def test_no_cap_is_written_in_a_domain_whose_declaration_is_void(tree: Tree) -> None:
+def test_no_cap_is_written_in_a_domain_whose_declaration_is_void(tree: CompromisedTree) -> None:
     tree.root.expel(tree.region.name, {})
     replace_region_key(tree)
     region = tree.region

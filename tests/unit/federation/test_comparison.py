@@ -8,10 +8,10 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 
-def compared(one: MemoryController, other: MemoryController) -> LogComparison:
+def compare_both_logs(one: MemoryController, other: MemoryController) -> LogComparison:
     """The comparison of the first, with the second's digests taken in."""
     mine, theirs = LogComparison(one.state.streams.copy), LogComparison(other.state.streams.copy)
     mine.digests()
@@ -26,17 +26,17 @@ def positions(comparison: LogComparison) -> dict[StreamId, int]:
 
 def test_identical_domains_need_no_positions() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
-    comparison = compared(root, region)
+    region = child_controller(root, "region-a-control", "region-a")
+    comparison = compare_both_logs(root, region)
     assert positions(comparison) == {}
     assert comparison.equal_positions() == {s: h.received for s, h in root.state.streams.items()}
 
 
 def test_differing_domains_send_positions_per_stream() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
-    comparison = compared(region, root)
+    comparison = compare_both_logs(region, root)
     declaration = StreamId("region-a", root.identity.origin, Lane.CONTROL)
     own = StreamId("region-a", region.identity.origin, Lane.CONTROL)
     assert positions(comparison) == {declaration: 4, own: 1}
@@ -45,26 +45,26 @@ def test_differing_domains_send_positions_per_stream() -> None:
 
 def test_same_sequences_with_different_history_are_not_equal() -> None:
     root = root_controller()
-    one = controller_below(root, "region-a-control", "region-a")
+    one = child_controller(root, "region-a-control", "region-a")
     other = MemoryController("region-a-control", "region-a", root.root_signer)
     other.signer = one.signer
     other.receive_from(root)
     one.write_policy("region-a", "v1")
     other.write_policy("region-a", "v2")
-    assert "region-a" not in {s.domain for s in compared(one, other).equal_positions()}
+    assert "region-a" not in {s.domain for s in compare_both_logs(one, other).equal_positions()}
 
 
 def test_audit_streams_are_always_in_positions_and_never_in_digests() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, audit_pb2.AuditRecord(), principal="a"))
-    assert {s.lane for s in positions(compared(root, region))} == {Lane.AUDIT}
+    assert {s.lane for s in positions(compare_both_logs(root, region))} == {Lane.AUDIT}
 
 
 def test_unshared_domains_are_omitted() -> None:
     root = root_controller()
-    controller_below(root, "region-a-control", "region-a")
-    controller_below(root, "region-b-control", "region-b")
+    child_controller(root, "region-a-control", "region-a")
+    child_controller(root, "region-b-control", "region-b")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, "region-b-control", "region-b")
     comparison = LogComparison(scope.get_shared_streams)
     [page] = comparison.digests()
@@ -74,7 +74,7 @@ def test_unshared_domains_are_omitted() -> None:
 
 def test_equality_refers_to_the_digest_snapshot_even_if_the_log_grows() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     mine = LogComparison(root.state.streams.copy)
     mine.digests()
     root.write_policy(ROOT, "newer")

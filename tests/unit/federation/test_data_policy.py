@@ -12,8 +12,8 @@ from federation.sync.bundles import BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, write_node
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, write_node
 
 INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)
 
@@ -37,7 +37,7 @@ def firmware_at(controller: MemoryController) -> set[str]:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 @pytest.mark.parametrize("kind", [BLOBS, OBSERVATIONS, PAYLOADS])
@@ -66,11 +66,11 @@ def test_link_carries_everything_except_restricted_observations(
     keep(region, OBSERVATIONS)
     observe(region, "1.0")
     write_node(region, "region-a")
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     observe(region, "1.1")
     region.write_policy("region-a", "v1")
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert firmware_at(root) == set()
     assert root.state.winner(Key("region-a", "nodes/n1", NODE_SPEC)) is not None
     assert root.state.winner(Key("region-a", "policies/p1", POLICY)) is not None
@@ -82,17 +82,17 @@ def test_observations_are_withheld_while_restricted_and_sent_afterwards(
     root: MemoryController, region: MemoryController
 ) -> None:
     observe(region, "1.0")
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     assert firmware_at(root) == {"1.0"}
     keep(region, OBSERVATIONS)
     observe(region, "1.1")
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert firmware_at(root) == {"1.0"}
     assert restricting_domain(root.state, OBSERVATIONS, "region-a", ROOT) == "region-a"
     keep(region)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert firmware_at(root) == {"1.1"}
 
 

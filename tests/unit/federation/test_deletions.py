@@ -22,7 +22,7 @@ from federation.writes.stream_revocation import last_valid_position
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 EXISTENCE = Key(ZONE, "policies/p1", aspects.EXISTENCE)
@@ -54,7 +54,7 @@ Pair = tuple[MemoryController, MemoryController]
 def pair() -> Pair:
     """The root's controller, and that of a zone, which is master-of-record of a policy that both know."""
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", ZONE)
+    zone = child_controller(root, "edge-a1-control", ZONE)
     zone.set_strategy(ZONE, MASTER_WINS)
     put(zone, exists=True)
     zone.write_policy(ZONE, "v1")
@@ -169,7 +169,7 @@ def write(controller: MemoryController, key: Key, body: Any, principal: str = "u
     controller.submit(lambda p: p.write(*key, body, principal=principal, unconfirmed=in_place))
 
 
-def created(pair: Pair, key: Key) -> Key:
+def create_shared_resource(pair: Pair, key: Key) -> Key:
     """Creates a resource that both know, and returns the key of its existence."""
     root, zone = pair
     existence = Key(*key[:2], aspects.EXISTENCE)
@@ -200,7 +200,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
 ) -> None:
     root, zone = pair
     zone.set_strategy(ZONE, strategy)
-    existence = created(pair, key)
+    existence = create_shared_resource(pair, key)
     deleting, changing = (zone, root) if deleted_by == "master" else (root, zone)
     (deleting if later == "deletion" else changing).now_ms += 100
     write(deleting, existence, facts_pb2.Existence(exists=False))
@@ -220,7 +220,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
 @each_value
 def test_deletion_that_observed_all_writes_causes_no_conflict(pair: Pair, key: Key) -> None:
     root, zone = pair
-    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    write(root, create_shared_resource(pair, key), facts_pb2.Existence(exists=False))
     meet(root, zone)
     assert not root.state.conflicts.open_keys
 
@@ -228,7 +228,7 @@ def test_deletion_that_observed_all_writes_causes_no_conflict(pair: Pair, key: K
 def test_records_derived_from_reports_do_not_revive_a_deleted_node(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "nodes/n", LIFECYCLE)
-    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    write(root, create_shared_resource(pair, key), facts_pb2.Existence(exists=False))
     change(zone, key, f"controller:{zone.name}")
     meet(root, zone)
     assert not root.state.conflicts.open_keys
@@ -238,7 +238,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
     root, zone = pair
     zone.set_strategy(ZONE, LAST_WRITE_WINS)
     key = Key(ZONE, "jobs/r", JOB)
-    existence = created(pair, key)
+    existence = create_shared_resource(pair, key)
     record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
     root.submit(lambda p: p.write(*existence, facts_pb2.Existence(), principal="user:a"))
@@ -253,7 +253,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
 def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
-    existence = created(pair, key)
+    existence = create_shared_resource(pair, key)
     write(zone, existence, facts_pb2.Existence(exists=False))
     record = plan_transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))

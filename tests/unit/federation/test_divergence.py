@@ -8,14 +8,14 @@ from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, child_controller, root_controller
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
 def test_new_root_controller_key_restarts_comparison_if_only_the_zone_has_its_events(is_lost: bool) -> None:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
-    zone = controller_below(region, "zone-control", "zone")
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, "zone-control", "zone")
     root.change_key()
     backup = root.state.next_offset
     root.write_policy(ROOT, "v1")

@@ -3,7 +3,7 @@ from __future__ import annotations
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 
 def test_new_domain_records_are_written_to_its_control_lane_in_dependency_order() -> None:
@@ -24,7 +24,7 @@ def test_new_domain_records_are_written_to_its_control_lane_in_dependency_order(
 
 def test_first_record_has_term_one_and_derives_since_from_the_parent() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.declare("edge-a1", "region-a")
 
     record = region.state.authority.records["edge-a1"]
@@ -36,8 +36,8 @@ def test_first_record_has_term_one_and_derives_since_from_the_parent() -> None:
 
 def test_domain_declared_by_its_parent_takes_effect_at_child_and_ancestor() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     root.receive_from(region)
 
     for controller in (root, zone):
@@ -52,6 +52,6 @@ def test_declared_autonomy_is_in_the_record() -> None:
     root = root_controller()
     autonomy = authority_pb2.Autonomy(can_modify_policies=True)
 
-    zone = controller_below(root, "edge-c-control", "edge-c", autonomy=autonomy)
+    zone = child_controller(root, "edge-c-control", "edge-c", autonomy=autonomy)
 
     assert zone.state.authority.records["edge-c"].autonomy == autonomy

@@ -24,15 +24,24 @@ from federation.writes.transfers import authority_key
 from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.simulation.attention import confirm_membership
-from tests.support.fakes.federation_fixture import MemoryController, controller_below
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, taken, version
+from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.unit.federation.sealed_tree import (
+    POLICY,
+    ZONE,
+    CompromisedTree,
+    facts,
+    receive_batch,
+    runs_of,
+    stream_of,
+    winning_version,
+)
 
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-def tree() -> Tree:
-    return Tree()
+def tree() -> CompromisedTree:
+    return CompromisedTree()
 
 
 def future_of(controller: MemoryController) -> tuple[Dot, ...]:
@@ -74,7 +83,7 @@ def restore(controller: MemoryController, backup: int) -> None:
 
 
 @pytest.mark.parametrize("incarnation", ["1", "1-7"])
-def test_a_revocation_voids_only_the_events_from_a_forged_context_on(tree: Tree, incarnation: str) -> None:
+def test_a_revocation_voids_only_the_events_from_a_forged_context_on(tree: CompromisedTree, incarnation: str) -> None:
     def write_both(proposal: Proposal) -> None:
         context = (Dot(Origin(tree.root.name, incarnation), 10**9),)
         proposal.write(*POLICY, PolicySpec(version="honest"), principal="")
@@ -87,19 +96,21 @@ def test_a_revocation_voids_only_the_events_from_a_forged_context_on(tree: Tree,
     tree.region.expel(tree.zone.name)
     tree.root.receive_from(tree.region)
 
-    assert version(tree.root.state) == version(tree.region.state) == "honest"
+    assert winning_version(tree.root.state) == winning_version(tree.region.state) == "honest"
     assert not tree.root.state.blocked
 
 
 @pytest.mark.parametrize("outcome", ["arrives", "is lost", "is void"])
-def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(tree: Tree, outcome: str) -> None:
+def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(
+    tree: CompromisedTree, outcome: str
+) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     backup = len(region.commits)
     region.write_policy(ZONE, "first")
     zone.receive_from(region)
     zone.write_policy(ZONE, "second")
     root.receive(region.name, zone.commits[-1].runs[0])
-    assert version(root.state) == ""
+    assert winning_version(root.state) == ""
 
     if outcome == "is lost":
         restore(region, backup)
@@ -108,23 +119,23 @@ def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(t
     else:
         root.receive_from(region)
 
-    assert version(root.state) == "second"
+    assert winning_version(root.state) == "second"
     assert facts(root.replayed()) == facts(root.state)
 
 
-def test_a_zone_does_not_inherit_a_claim_on_the_roots_future(tree: Tree) -> None:
+def test_a_zone_does_not_inherit_a_claim_on_the_roots_future(tree: CompromisedTree) -> None:
     tree.region.write_policy(ZONE, "forged", context=future_of(tree.root))
     tree.zone.receive_from(tree.region)
     assert not tree.zone.write_policy(ZONE, "honest").context
 
 
-def test_a_zone_does_not_inherit_the_roots_claim_on_the_regions_future(tree: Tree) -> None:
+def test_a_zone_does_not_inherit_the_roots_claim_on_the_regions_future(tree: CompromisedTree) -> None:
     tree.root.write_policy(ZONE, "forged", context=future_of(tree.region))
     tree.zone.receive_from(tree.root)
     assert not tree.zone.write_policy(ZONE, "honest").context
 
 
-def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree: Tree) -> None:
+def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree: CompromisedTree) -> None:
     context = (Dot(Origin(tree.region.name, LAST_INCARNATION), 1),)
     tree.region.write_policy(ZONE, "forged", context=context)
     tree.zone.receive_from(tree.region)
@@ -133,10 +144,10 @@ def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree:
     tree.root.expel(tree.region.name)
     tree.root.receive(tree.region.name, tree.zone.commits[-1].runs[0])
 
-    assert version(tree.root.state) == "honest"
+    assert winning_version(tree.root.state) == "honest"
 
 
-def test_a_claim_on_the_replacement_does_not_block_the_zone_that_inherits_it(tree: Tree) -> None:
+def test_a_claim_on_the_replacement_does_not_block_the_zone_that_inherits_it(tree: CompromisedTree) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     replace(root, region)
     replacement = Origin(region.name, root.state.keys.get_latest_generation(region.name))
@@ -146,28 +157,28 @@ def test_a_claim_on_the_replacement_does_not_block_the_zone_that_inherits_it(tre
 
     root.receive(region.name, zone.commits[-1].runs[0])
 
-    assert version(root.state) == "honest"
+    assert winning_version(root.state) == "honest"
 
 
-def sync(tree: Tree) -> None:
+def sync(tree: CompromisedTree) -> None:
     """Lets the zone exchange events with the root, and repeat its preempted writes."""
     tree.zone.receive_from(tree.root)
     tree.zone.submit(reappend_preempted)
     tree.root.receive_from(tree.zone)
 
 
-def assert_values(tree: Tree, *versions: str) -> None:
+def assert_values(tree: CompromisedTree, *versions: str) -> None:
     for state in (tree.root.state, tree.zone.state, tree.zone.replayed()):
         assert sorted(each.body().version for each in state.siblings(POLICY)) == sorted(versions)
         assert not state.preempted_writes
 
 
-def forge(tree: Tree, context: tuple[Dot, ...]) -> None:
+def forge(tree: CompromisedTree, context: tuple[Dot, ...]) -> None:
     tree.region.write_policy(ZONE, "forged", context=context)
     tree.root.receive_from(tree.region)
 
 
-def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tree: Tree) -> None:
+def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tree: CompromisedTree) -> None:
     forge(tree, future_of(tree.zone))
     tree.root.expel(tree.region.name)
     sync(tree)
@@ -185,7 +196,7 @@ def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tre
 
 
 @pytest.mark.parametrize("lead", [1, 10**9])
-def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(tree: Tree, lead: int) -> None:
+def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(tree: CompromisedTree, lead: int) -> None:
     write = tree.zone.write_policy(ZONE, "zone")
     tree.zone.submit(lambda p: p.write(ZONE, "policies/other", POLICY.aspect, PolicySpec(), principal=""))
     forge(tree, (Dot(write.origin, write.sequence + lead),))
@@ -198,7 +209,7 @@ def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(tree: Tree
     assert POLICY in tree.root.state.conflicts.open_keys
 
 
-def test_a_waiting_claim_does_not_supersede_the_write_that_it_has_guessed(tree: Tree) -> None:
+def test_a_waiting_claim_does_not_supersede_the_write_that_it_has_guessed(tree: CompromisedTree) -> None:
     forge(tree, (Dot(tree.root.identity.origin, 1),))
     assert tree.root.write_policy(ZONE, "root").sequence == 1
 
@@ -208,7 +219,7 @@ def test_a_waiting_claim_does_not_supersede_the_write_that_it_has_guessed(tree: 
     assert_values(tree, "forged", "root")
 
 
-def test_a_claim_on_an_alias_does_not_preempt_the_zone(tree: Tree) -> None:
+def test_a_claim_on_an_alias_does_not_preempt_the_zone(tree: CompromisedTree) -> None:
     forge(tree, future_of(tree.zone))
     sync(tree)
     write = tree.zone.write_policy(ZONE, "zone")
@@ -225,7 +236,7 @@ def test_a_claim_on_an_alias_does_not_preempt_the_zone(tree: Tree) -> None:
     assert_values(tree, "forged", "zone")
 
 
-def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> None:
+def test_a_padded_context_does_not_make_later_writes_too_large(tree: CompromisedTree) -> None:
     with mock.patch("federation.writes.proposal.MAX_CONTEXT_BYTES", MAX_EVENT_BYTES):
         forge(tree, (Dot(Origin("x" * (MAX_EVENT_BYTES - 500), "1"), 1),))
 
@@ -236,7 +247,9 @@ def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> No
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_an_incomplete_context_gives_the_same_values_in_any_order(tree: Tree, order: tuple[int, ...]) -> None:
+def test_an_incomplete_context_gives_the_same_values_in_any_order(
+    tree: CompromisedTree, order: tuple[int, ...]
+) -> None:
     context: tuple[Dot, ...] = ()
     runs = []
     for number in range(3):
@@ -250,7 +263,7 @@ def test_an_incomplete_context_gives_the_same_values_in_any_order(tree: Tree, or
     assert [each.body().version for each in tree.region.state.siblings(POLICY)] == ["2"]
 
 
-def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
+def test_a_deletion_does_not_inherit_a_claim(tree: CompromisedTree) -> None:
     forge(tree, future_of(tree.zone))
     tree.root.submit(lambda p: p.write(ZONE, POLICY.subject, EXISTENCE, Existence(), principal=""))
     tree.zone.write_policy(ZONE, "zone")
@@ -266,18 +279,20 @@ def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
 @pytest.mark.parametrize(
     ("incarnation", "is_key_known"), [("7", True), (LAST_INCARNATION, True), (LAST_INCARNATION, False)]
 )
-def test_a_run_beyond_the_granted_generation_is_not_stored(tree: Tree, incarnation: str, is_key_known: bool) -> None:
+def test_a_run_beyond_the_granted_generation_is_not_stored(
+    tree: CompromisedTree, incarnation: str, is_key_known: bool
+) -> None:
     zone, write = tree.zone, tree.zone.write_policy(ZONE, "forged")
     stream = stream_of(zone)._replace(origin=Origin(zone.name, incarnation))
     signer = zone.signer if is_key_known else Ed25519Signer.generate()
     [(run, _)] = build_sealed_runs(signer, stream, chain_start(stream), [write], b"")
 
-    assert taken(tree.region, run, zone.name) is Receipt.QUARANTINED
+    assert receive_batch(tree.region, run, zone.name) is Receipt.QUARANTINED
     assert not is_revoked(tree.region, zone, replace(tree.region, zone))
 
 
 @pytest.mark.parametrize("record", ["term", "grant", "revocation"])
-def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) -> None:
+def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: CompromisedTree, record: str) -> None:
     region, name = tree.region, tree.zone.name
     subject = f"controllers/{name}"
     if record == "term":
@@ -299,8 +314,8 @@ def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) 
     assert tree.root.state.streams[stream].quarantine_reason == COUNTER_TOO_HIGH
 
 
-def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
-    name = controller_below(tree.root, "sibling-control", "sibling").name
+def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: CompromisedTree) -> None:
+    name = child_controller(tree.root, "sibling-control", "sibling").name
     sealed = StreamSealed(controller=name, domain=ZONE, incarnation="e")
     tree.region.submit(lambda p: p.write(ZONE, f"controllers/{name}", STREAM_SEALED, sealed, principal=""))
 
@@ -311,7 +326,9 @@ def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("incarnation", ["1-7", LAST_INCARNATION])
-def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(tree: Tree, incarnation: str) -> None:
+def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
+    tree: CompromisedTree, incarnation: str
+) -> None:
     region = tree.region
     key = log_rollback.rollback_record_key(region.identity.domain, region.name)
     record = LogRolledBack(incarnation=incarnation, key_epoch=2**64 - 1, repeats=2**32 - 1)
@@ -334,7 +351,7 @@ def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(tree:
 
 
 @pytest.mark.parametrize("case", ["at the root", "after the cut", "granted by another controller"])
-def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> None:
+def test_a_revocation_covers_a_forgotten_generation(tree: CompromisedTree, case: str) -> None:
     parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
     granter = parent if case == "after the cut" else tree.root
     backup = len(parent.commits)
@@ -355,7 +372,9 @@ def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> No
 
 @pytest.mark.parametrize("is_stolen_again", [False, True])
 @pytest.mark.parametrize("lost_rebuilds", [1, 2])
-def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: int, is_stolen_again: bool) -> None:
+def test_a_slow_clock_does_not_revoke_a_replacement(
+    tree: CompromisedTree, lost_rebuilds: int, is_stolen_again: bool
+) -> None:
     region, zone, backup = tree.region, tree.zone, len(tree.region.commits)
     stolen = [replace(region, zone) for _ in range(lost_rebuilds)]
     lost_runs = runs_of(region)
@@ -378,11 +397,11 @@ def test_a_slow_clock_does_not_revoke_a_replacement(tree: Tree, lost_rebuilds: i
         zone.go_on()
         zone.write_policy(ZONE, "rebuilt")
         region.receive_from(zone)
-        assert version(region.state) == "rebuilt"
+        assert winning_version(region.state) == "rebuilt"
 
 
 @pytest.mark.parametrize("case", ["at the root", "after the cut", "not deferred"])
-def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Tree, case: str) -> None:
+def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: CompromisedTree, case: str) -> None:
     parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
     backup, key = len(parent.commits), POLICY._replace(domain=child.identity.domain)
     stolen, lost_runs = replace(parent, child), runs_of(parent)
@@ -401,11 +420,11 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Tree, case:
     reconcile(parent)
 
     assert [is_revoked(parent, child, each) for each in (stolen, child.signer)] == [True, False]
-    assert version(parent.state, key) == "rebuilt"
+    assert winning_version(parent.state, key) == "rebuilt"
     assert not recovery.has_due_records(parent.state, parent.identity)
 
 
-def test_a_cut_after_a_second_restore_spares_the_replacement(tree: Tree) -> None:
+def test_a_cut_after_a_second_restore_spares_the_replacement(tree: CompromisedTree) -> None:
     region = tree.region
     restore(region, len(region.commits))
     key = replace(region, tree.zone, is_recovering=True)
@@ -417,7 +436,7 @@ def test_a_cut_after_a_second_restore_spares_the_replacement(tree: Tree) -> None
     assert not is_revoked(region, tree.zone, key)
 
 
-def test_an_ancestors_concurrent_replacement_needs_a_revocation_of_its_own(tree: Tree) -> None:
+def test_an_ancestors_concurrent_replacement_needs_a_revocation_of_its_own(tree: CompromisedTree) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     restore(region, len(region.commits))
     region.expel(zone.name)

@@ -17,8 +17,8 @@ from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.node_pb2 import DesiredState
 from tests.support.fakes.federation_fixture import MemoryController
-from tests.support.fakes.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, facts
+from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree, facts
 
 KEY = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
@@ -33,7 +33,7 @@ def forge(thief: MemoryController, *context: Dot) -> Write:
 
 
 def test_writes_that_cite_each_other_conflict_in_any_order() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     first, second = tree.zone.identity.origin, Origin(tree.zone.name, "1-7")
     forge(tree.zone, Dot(second, 1))
     tree.zone.start_incarnation(second.incarnation)
@@ -51,7 +51,7 @@ def test_writes_that_cite_each_other_conflict_in_any_order() -> None:
 
 
 def test_arbitrary_contexts_give_the_same_values_in_any_order() -> None:
-    zone, chance = Tree().zone, Random(0)
+    zone, chance = CompromisedTree().zone, Random(0)
     template, orphans = write(zone), zone.state.orphaned_writes
     dots = [Dot(Origin(name, "1"), sequence) for name in "abc" for sequence in (1, 2)]
     citable = [*dots, *(Dot(Origin("a", "+1+" + "0" * 16), sequence) for sequence in (1, 2))]
@@ -74,7 +74,7 @@ def test_arbitrary_contexts_give_the_same_values_in_any_order() -> None:
 
 @pytest.mark.parametrize("omitted", ["a citation", "an alias", "a claim"])
 def test_pruning_keeps_a_write_whose_successor_omits_its_context(omitted: str) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     region, zone = tree.region, tree.zone
     citations = {
         "a citation": write(region).dot,
@@ -95,7 +95,7 @@ def test_pruning_keeps_a_write_whose_successor_omits_its_context(omitted: str) -
 
 
 def test_a_checkpoint_stores_each_orphaned_write_once_and_until_it_is_subsumed() -> None:
-    zone, store = Tree().zone, MemoryStore()
+    zone, store = CompromisedTree().zone, MemoryStore()
     invented = [Dot(Origin(name, "1"), 1) for name in "ab"]
     last = forge(zone, invented[0])
     last = forge(zone, invented[1], last.dot)
@@ -109,8 +109,8 @@ def test_a_checkpoint_stores_each_orphaned_write_once_and_until_it_is_subsumed()
         store.record_commit(state.apply(commit.offset, commit))
         store.store()
         parts.append([part for name, part in store.parts.items() if name.startswith("orphan/")])
-        expected, state = contents(state), store.restored(FederationState(*arguments))
-        assert contents(state) == expected
+        expected, state = state_contents(state), store.restored(FederationState(*arguments))
+        assert state_contents(state) == expected
 
     assert [len(each) for each in parts[-3:]] == [1, 2, 0]
     assert parts[-3][0] is parts[-2][0]

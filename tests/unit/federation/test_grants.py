@@ -12,12 +12,18 @@ from federation.events.codec import EventDecoder, stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
+from tests.support.fakes.federation_fixture import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    continue_fork_search,
+    root_controller,
+)
 
 
 def grant_of(child: MemoryController, parent: MemoryController) -> SignedGrant:
     reading = read_grant(child.state, child.identity.domain, parent.name)
-    grant: SignedGrant = read_on(reading, child.read)
+    grant: SignedGrant = continue_fork_search(reading, child.read)
     return grant
 
 
@@ -29,7 +35,7 @@ def root() -> MemoryController:
 @pytest.fixture
 def zone(root: MemoryController) -> MemoryController:
     """A child that the root has lost in a restore."""
-    child = controller_below(root, "zone-control", "zone")
+    child = child_controller(root, "zone-control", "zone")
     root.set_back(1)
     root.go_on_after("1")
     return child
@@ -78,8 +84,8 @@ def test_the_events_of_an_unsigned_grant_are_not_decoded(root: MemoryController,
 
 
 def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> None:
-    sibling = controller_below(root, "sibling-control", "sibling")
-    grandchild = controller_below(sibling, "zone-control", "zone")
+    sibling = child_controller(root, "sibling-control", "sibling")
+    grandchild = child_controller(sibling, "zone-control", "zone")
     with pytest.raises(GrantRejected, match="not signed"):
         verify_grant(root.state, ROOT, grant_of(grandchild, sibling))
 
@@ -87,7 +93,7 @@ def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> 
 def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) -> None:
     stolen = root.signer
     root.change_key()
-    grant = grant_of(controller_below(root, "zone-control", "zone"), root)
+    grant = grant_of(child_controller(root, "zone-control", "zone"), root)
     [run] = grant.runs
     stream = stream_from_message(run.stream)
     run.seal.CopyFrom(seal(stolen, stream, run.seal.sequence, run.seal.chain_hash))
@@ -100,13 +106,13 @@ def test_a_grant_does_not_take_over_a_reused_id(
     root: MemoryController, zone: MemoryController, ids: tuple[str, str]
 ) -> None:
     grant = verify_grant(root.state, ROOT, grant_of(zone, root))
-    controller_below(root, *ids)
+    child_controller(root, *ids)
     with pytest.raises(GrantRejected, match="different domain"):
         root.submit(lambda proposal: admit(proposal, grant))
 
 
 def test_the_grant_of_a_revoked_key_is_not_admitted(root: MemoryController) -> None:
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     grant = verify_grant(root.state, ROOT, grant_of(zone, root))
     root.expel(zone.name)
     with pytest.raises(GrantRejected, match="revoked"):

@@ -23,8 +23,14 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
-from tests.support.fakes.federation_store import contents
+from tests.support.fakes.federation_fixture import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    continue_fork_search,
+    root_controller,
+)
+from tests.support.fakes.federation_store import state_contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -36,7 +42,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def version(controller: MemoryController, key: Key = POLICY) -> str:
@@ -53,7 +59,7 @@ def own_runs(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[ev
     ]
 
 
-def forged(
+def forge_batch(
     controller: MemoryController, signer: Ed25519Signer, version: str, first: int | None = None
 ) -> event_pb2.Run:
     """A run that follows a controller's control stream of its domain, sealed by a key of the forger's choice."""
@@ -89,7 +95,7 @@ def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, reg
     assert version(root) == "v2"
     assert {run.seal.key_id for run in own_runs(region)} == {old, region.signer.key_id}
     assert not any(held.waiting for held in root.state.streams.values())
-    assert contents(root.replayed()) == contents(root.state)
+    assert state_contents(root.replayed()) == state_contents(root.state)
 
 
 def test_peer_that_missed_many_changes_verifies_them_all(root: MemoryController, region: MemoryController) -> None:
@@ -111,7 +117,7 @@ def test_root_controller_key_is_granted_by_the_root_key(root: MemoryController, 
 
 
 def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     region.change_key(root)
     body = node_pb2.ActualState(components=running_app("v1"))
     region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
@@ -132,7 +138,7 @@ def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: Me
     region.change_key(root)
     root.receive_from(region)
 
-    assert receipt(root, forged(region, old, "forged")) is Receipt.QUARANTINED
+    assert receipt(root, forge_batch(region, old, "forged")) is Receipt.QUARANTINED
 
     assert version(root) == "v1"
     [refused] = root.state.evidence.values()
@@ -206,14 +212,14 @@ def test_a_change_also_retires_an_unused_grant(root: MemoryController, region: M
     root.grant_next_key(region, unused := Ed25519Signer.generate())
     region.change_key(root)
     root.receive_from(region)
-    assert receipt(root, forged(region, unused, "forged")) is Receipt.QUARANTINED
+    assert receipt(root, forge_batch(region, unused, "forged")) is Receipt.QUARANTINED
 
 
 def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    run = forged(region, region.signer, "forged")
+    run = forge_batch(region, region.signer, "forged")
     region.go_on_after("1")
     region.change_key(root)
     root.receive_from(region)
@@ -260,16 +266,16 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
 def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     root: MemoryController, region: MemoryController
 ) -> None:
-    run = forged(root, root.signer, "forged")
+    run = forge_batch(root, root.signer, "forged")
     root.change_key()
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
-    read_on(search, root.read)
-    read_on(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
+    continue_fork_search(search, root.read)
+    continue_fork_search(search, root.read, sync_pb2.ForkFound(seals=[run.seal]))
     fork = sync_pb2.StreamPosition(sequence=common)
-    result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
+    result = continue_fork_search(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
     assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == ("", {}, {stream: common})
 
@@ -277,7 +283,7 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
 def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     backup = len(region.commits)
     region.write_policy("region-a", "lost")
     lost = own_runs(region)[-1]
@@ -353,7 +359,7 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     root: MemoryController, region: MemoryController, domain: str
 ) -> None:
     region.write_policy("region-a", "v1")
-    run = forged(region, region.signer, "forged", first=1)
+    run = forge_batch(region, region.signer, "forged", first=1)
     run.stream.domain, run.stream.incarnation = domain, "1-1"
     stream = stream_from_message(run.stream)
     run.seal.CopyFrom(seal(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))

@@ -36,29 +36,29 @@ def stream(domain: str, lane: Lane = Lane.STATE) -> StreamId:
     return StreamId(domain, Origin("anyone", "1"), lane)
 
 
-def sent(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
+def sent_domains(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
     return {domain for domain in (*PARENTS, "unknown") if scope.is_sent(stream(domain, lane))}
 
 
 def test_the_local_lane_is_neither_sent_nor_accepted() -> None:
     for scope in (scope_of("edge-a1", PeerRole.PARENT, "region-a"), scope_of("region-a", PeerRole.CHILD, "edge-a1")):
-        assert sent(scope, Lane.LOCAL) == set()
+        assert sent_domains(scope, Lane.LOCAL) == set()
         assert scope.is_forbidden(stream("edge-a1", Lane.LOCAL))
 
 
 @pytest.mark.parametrize("lane", [lane for lane in Lane if lane is not Lane.LOCAL])
 def test_all_other_lanes_of_the_subtree_are_sent_upstream(lane: Lane) -> None:
-    assert sent(scope_of("edge-a1", PeerRole.PARENT, "region-a"), lane) == {"edge-a1", "cell-1"}
+    assert sent_domains(scope_of("edge-a1", PeerRole.PARENT, "region-a"), lane) == {"edge-a1", "cell-1"}
 
 
 @pytest.mark.parametrize("lane", [Lane.CONTROL, Lane.STATE, Lane.TELEMETRY])
 def test_ancestors_own_domain_and_subtree_are_sent_downstream(lane: Lane) -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
-    assert sent(scope, lane) == {"global", "region-a", "edge-a1", "cell-1"}
+    assert sent_domains(scope, lane) == {"global", "region-a", "edge-a1", "cell-1"}
 
 
 def test_audit_events_are_never_sent_downstream() -> None:
-    assert sent(scope_of("region-a", PeerRole.CHILD, "edge-a1"), Lane.AUDIT) == set()
+    assert sent_domains(scope_of("region-a", PeerRole.CHILD, "edge-a1"), Lane.AUDIT) == set()
 
 
 @pytest.mark.parametrize("domain", [*PARENTS, "unknown"])

@@ -10,8 +10,8 @@ from federation.events.codec import stream_from_message
 from federation.sync.fork_search import answer_find_fork, answer_show_run, resolves_forks
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.node_pb2 import ActualState
-from tests.support.fakes.federation_fixture import MemoryController, read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 
 
 def hold_report(zone: MemoryController) -> event_pb2.Run:
@@ -20,17 +20,17 @@ def hold_report(zone: MemoryController) -> event_pb2.Run:
 
 
 def test_a_peer_cannot_request_events_or_seals() -> None:
-    zone = Tree().zone
+    zone = CompromisedTree().zone
     stream = hold_report(zone).stream
 
     with pytest.raises(PeerError, match="local lane"):
-        read_on(answer_show_run(zone.state, sync_pb2.ShowRun(after={"stream": stream})), zone.read)
+        continue_fork_search(answer_show_run(zone.state, sync_pb2.ShowRun(after={"stream": stream})), zone.read)
     with pytest.raises(PeerError, match="local lane"):
-        read_on(answer_find_fork(zone.state, sync_pb2.FindFork(streams=[{"stream": stream}])), zone.read)
+        continue_fork_search(answer_find_fork(zone.state, sync_pb2.FindFork(streams=[{"stream": stream}])), zone.read)
 
 
 def test_positions_that_a_peer_claims_are_not_compared() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     stream = stream_from_message(hold_report(tree.zone).stream)
 
     assert not resolves_forks(tree.zone.state, stream, tree.region.name, peer_is_parent=True)

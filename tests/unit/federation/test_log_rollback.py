@@ -19,8 +19,14 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on
-from tests.unit.federation.session_wire import Side, connected, exchange, opened, versions
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, continue_fork_search
+from tests.unit.federation.session_wire import (
+    SessionEnd,
+    connect_and_sync,
+    exchange_frames,
+    open_session,
+    policy_versions,
+)
 
 
 def stream_of(controller: MemoryController, incarnation: str = "1") -> StreamId:
@@ -40,46 +46,46 @@ def forget(controller: MemoryController, *written: str) -> int:
     return end
 
 
-def repaired(side: Side, other: Side) -> tuple[Side, Side]:
+def repair_and_reconnect(side: SessionEnd, other: SessionEnd) -> tuple[SessionEnd, SessionEnd]:
     """Does what follows from the comparison of one side, which is to truncate, and connects both anew."""
     found, controller = side.comparison, side.controller
     assert found is not None
     controller.submit(lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset))
     controller.go_on_after(controller.identity.incarnation)
     if side.session.peer_role.value == "parent":
-        return connected(controller, other.controller)
-    below, above = connected(other.controller, controller)
+        return connect_and_sync(controller, other.controller)
+    below, above = connect_and_sync(other.controller, controller)
     return above, below
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
 def test_lost_events_are_recovered(root: MemoryController, region: MemoryController, restored: str) -> None:
     controller = region if restored == "region" else root
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(controller, "v1", "v2")
-    connected(region, root)
+    connect_and_sync(region, root)
     controller.set_back(end)
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     side = below if controller is region else above
     assert side.comparison is not None
     assert side.comparison.lost_incarnation == "1"
     assert side.live == 0
 
     controller.go_on_after("1")
-    sides = opened(region, root)
+    sides = open_session(region, root)
     side = sides[0] if controller is region else sides[1]
     side.holds_ingests = True
-    exchange(*sides)
+    exchange_frames(*sides)
     assert side.live == 1
     given_back = [side.session.has_recovered_events]
     side.holds_ingests = False
     while side.held:
         side.ingest(side.held.pop(0))
-        exchange(*sides)
+        exchange_frames(*sides)
     given_back.append(side.session.has_recovered_events)
     assert given_back == [False, True]
     domain = controller.identity.domain
-    assert versions(root, domain) == versions(region, domain) == {"v2"}
+    assert policy_versions(root, domain) == policy_versions(region, domain) == {"v2"}
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
@@ -87,23 +93,23 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     root: MemoryController, region: MemoryController, restored: str
 ) -> None:
     controller = region if restored == "region" else root
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(controller, "v1", "v2")
-    connected(region, root)
+    connect_and_sync(region, root)
     controller.set_back(end)
     forget(controller, "w1", "w2", "w3")
     controller.go_on_after("1")
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     side, other = (below, above) if controller is region else (above, below)
     assert side.comparison is not None
     stream = stream_of(controller)
     assert kept_sequences(side.comparison.local_truncations) == {stream: controller.state.received(stream) - 3}
 
-    one, two = repaired(side, other)
+    one, two = repair_and_reconnect(side, other)
     assert one.session.is_in_sync
     assert two.session.is_in_sync
     domain = controller.identity.domain
-    assert versions(root, domain) == versions(region, domain) == {"v2", "w3"}
+    assert policy_versions(root, domain) == policy_versions(region, domain) == {"v2", "w3"}
     assert dict(controller.replayed().table.items()) == dict(controller.state.table.items())
 
 
@@ -111,15 +117,15 @@ def test_events_from_a_newer_release_are_reappended(
     root: MemoryController, region: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(BODY_TAGS, "unknown_control", b"\xfa\x3f")  # field 1023
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(region, "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     region.set_back(end)
     key = Key(region.identity.domain, "novelties/n1", ASPECTS["unknown_control"])
     body = policy_pb2.PolicySpec(version="novel")
     region.submit(lambda p: p.write(*key, body, principal="user:test"))
     region.go_on_after("1")
-    repaired(*connected(region, root))
+    repair_and_reconnect(*connect_and_sync(region, root))
     for controller in (region, root):
         (held,) = controller.state.siblings(key)
         assert held.origin == region.identity.origin
@@ -128,11 +134,11 @@ def test_events_from_a_newer_release_are_reappended(
 
 def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: MemoryController) -> None:
     end = forget(region, *(f"v{n}" for n in range(300)))
-    connected(region, root)
+    connect_and_sync(region, root)
     region.set_back(end + 217)
     forget(region, *(f"w{n}" for n in range(40)))
     region.go_on_after("1")
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
     assert below.comparison is not None
     assert kept_sequences(below.comparison.local_truncations) == {stream_of(region): 217}
 
@@ -140,7 +146,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
 @pytest.fixture
 def zone(region: MemoryController) -> MemoryController:
     """A controller below the region's."""
-    return controller_below(region, "zone-control", "zone-a1")
+    return child_controller(region, "zone-control", "zone-a1")
 
 
 def give_up_a_version(
@@ -151,17 +157,17 @@ def give_up_a_version(
     Returns the stream and the last event to keep. `is_pinned`: the beginning of the root's version is adopted at once.
     """
     region.write_policy("region-a", "v0")
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(region, "v1", "v2")
-    connected(zone, region)
+    connect_and_sync(zone, region)
     region.set_back(end)
     forget(region, "w1", "w2", "w3")
-    connected(region, root)
+    connect_and_sync(region, root)
     region.go_on_after("1")
-    repaired(*reversed(connected(zone, region)))
-    assert versions(region, "region-a") == {"v2", "w3"}
+    repair_and_reconnect(*reversed(connect_and_sync(zone, region)))
+    assert policy_versions(region, "region-a") == {"v2", "w3"}
 
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
     assert below.comparison is not None
     found, stream = below.comparison, stream_of(region)
     fork = found.local_truncations[stream].sequence
@@ -178,15 +184,15 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
 ) -> None:
     stream, fork = give_up_a_version(root, region, zone, is_pinned=is_pinned)
     # The child is faster than the parent.
-    _, above = connected(zone, region)
+    _, above = connect_and_sync(zone, region)
     assert above.comparison is not None
     assert (above.comparison.local_truncations, above.comparison.peer_truncations) == ({}, {stream: fork})
     zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal(sequence=fork)}, region.name))
-    connected(zone, region)
-    connected(region, root)
-    connected(zone, region)
+    connect_and_sync(zone, region)
+    connect_and_sync(region, root)
+    connect_and_sync(zone, region)
     assert zone.state.chain_hash(stream) == root.state.chain_hash(stream)
-    assert versions(zone, "region-a") == versions(root, "region-a") == {"v2", "w3"}
+    assert policy_versions(zone, "region-a") == policy_versions(root, "region-a") == {"v2", "w3"}
 
 
 def test_child_discards_a_dropped_version_if_the_parents_arrives_during_the_search(
@@ -196,36 +202,38 @@ def test_child_discards_a_dropped_version_if_the_parents_arrives_during_the_sear
     held = PeerPosition(stream, zone.state.received(stream), zone.state.chain_hash(stream))
     incarnation = region.identity.incarnation
     search = compare(region.state, incarnation, zone.name, [held], peer_is_parent=False)
-    outcome = read_on(search, region.read)
+    outcome = continue_fork_search(search, region.read)
     while isinstance(outcome, sync_pb2.FindFork):
-        found = read_on(answer_find_fork(zone.state, outcome), zone.read)
+        found = continue_fork_search(answer_find_fork(zone.state, outcome), zone.read)
         if outcome.streams[0].points:
-            connected(region, root)
+            connect_and_sync(region, root)
             assert region.state.received(stream) >= held.sequence
-        outcome = read_on(search, region.read, found)
+        outcome = continue_fork_search(search, region.read, found)
     assert outcome.peer_truncations == {stream: fork}
 
 
 def test_no_fork_is_found_if_the_childs_events_and_more_arrive_during_the_search(
     root: MemoryController, region: MemoryController, zone: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = len(region.commits)
     root.write_policy(ROOT, "v1")
-    connected(region, root)
-    connected(zone, region)
+    connect_and_sync(region, root)
+    connect_and_sync(zone, region)
     region.set_back(end)
     root.write_policy(ROOT, "v2")
     stream = stream_of(root)
     held = PeerPosition(stream, zone.state.received(stream), zone.state.chain_hash(stream))
     search = compare(region.state, "1", zone.name, [held], peer_is_parent=False)
-    outcome = read_on(search, region.read)
+    outcome = continue_fork_search(search, region.read)
 
     # The root is faster than the zone's first answer.
-    connected(region, root)
+    connect_and_sync(region, root)
     assert region.state.received(stream) > held.sequence
     while isinstance(outcome, sync_pb2.FindFork):
-        outcome = read_on(search, region.read, read_on(answer_find_fork(zone.state, outcome), zone.read))
+        outcome = continue_fork_search(
+            search, region.read, continue_fork_search(answer_find_fork(zone.state, outcome), zone.read)
+        )
     assert outcome == ForkResult()
 
 
@@ -234,28 +242,28 @@ def test_own_events_that_arrive_before_their_key_are_resent(root: MemoryControll
     root.declare("region-b", ROOT, lost)
     lost.signer = Ed25519Signer.generate()
     lost.write_policy("region-b", "v1")
-    connected(lost, root)
+    connect_and_sync(lost, root)
     root.grant_key(lost.name, lost.signer.public_key)
-    assert versions(root, "region-b") == {"v1"}
+    assert policy_versions(root, "region-b") == {"v1"}
 
     fresh = MemoryController(lost.name, "region-b", root.root_signer, incarnation="2")
-    below, above = opened(fresh, root)
+    below, above = open_session(fresh, root)
     above.commits_a_reading = 1
-    exchange(below, above)
+    exchange_frames(below, above)
     assert below.receipts.count(Receipt.KEY_AWAITED) == 1
     assert below.closed is not None
-    connected(fresh, root)
-    assert versions(fresh, "region-b") == {"v1"}
+    connect_and_sync(fresh, root)
+    assert policy_versions(fresh, "region-b") == {"v1"}
 
 
 def test_child_must_prove_events_that_it_claims_the_parent_lost(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     stream = stream_of(root)
     claimed = PeerPosition(stream, root.state.received(stream) + 5, b"x" * 32)
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
-    assert isinstance(read_on(search, root.read), sync_pb2.FindFork)
+    assert isinstance(continue_fork_search(search, root.read), sync_pb2.FindFork)
     forged = event_pb2.Seal(
         sequence=claimed.sequence,
         chain_hash=claimed.chain_hash,
@@ -263,27 +271,27 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
         signature=region.signer.sign(b"anything"),
     )
     with pytest.raises(PeerError, match="was not signed by this controller"):
-        read_on(search, root.read, sync_pb2.ForkFound(seals=[forged]))
+        continue_fork_search(search, root.read, sync_pb2.ForkFound(seals=[forged]))
 
 
 def test_parent_cannot_truncate_streams_written_downstream(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(region)), sequence=0)
     with pytest.raises(PeerError, match="was written in this subtree"):
-        read_on(plan_parent_truncations(region.state, said), region.read)
+        continue_fork_search(plan_parent_truncations(region.state, said), region.read)
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
-    found = read_on(plan_parent_truncations(region.state, said), region.read)
+    found = continue_fork_search(plan_parent_truncations(region.state, said), region.read)
     assert kept_sequences(found) == {stream_of(root): 0}
 
 
 def write_two_versions(region: MemoryController, root: MemoryController) -> None:
     """The root gets "v1". Then the region is set back, and writes "w1" under the same number."""
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(region, "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     region.set_back(end)
     region.now_ms += 1_000
     forget(region, "w1")
@@ -296,19 +304,19 @@ def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     """Numbers of events are what writers say they have seen, and a number stood for two events for a while."""
     write_two_versions(region, root)
     region.write_policy("region-a", "x1")
-    below, above = connected(region, root)
-    repaired(below, above)
+    below, above = connect_and_sync(region, root)
+    repair_and_reconnect(below, above)
     assert [o.write.body().version for o in region.state.reappend_queue.masked_writes.values()] == ["v1"]
     region.submit(reappend_masked)
     assert not region.state.reappend_queue
-    connected(region, root)
-    assert versions(root, ROOT) == versions(region, ROOT)
-    assert versions(root, "region-a") >= {"v1", "x1"}
+    connect_and_sync(region, root)
+    assert policy_versions(root, ROOT) == policy_versions(region, ROOT)
+    assert policy_versions(root, "region-a") >= {"v1", "x1"}
 
 
 def test_a_write_in_the_commit_of_a_truncation_hides_nothing(root: MemoryController, region: MemoryController) -> None:
     write_two_versions(region, root)
-    found = connected(region, root)[0].comparison
+    found = connect_and_sync(region, root)[0].comparison
     assert found is not None
 
     def write_and_truncate(proposal: Proposal) -> None:
@@ -319,9 +327,9 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(root: MemoryControl
     region.submit(write_and_truncate)
     region.go_on_after(region.identity.incarnation)
     region.submit(reappend_masked)
-    connected(region, root)
-    assert versions(root, "region-a") == versions(region, "region-a")
-    assert versions(root, "region-a") >= {"v1", "x1"}
+    connect_and_sync(region, root)
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
+    assert policy_versions(root, "region-a") >= {"v1", "x1"}
 
 
 def set_back_and_repaired(region: MemoryController, root: MemoryController) -> None:
@@ -329,7 +337,7 @@ def set_back_and_repaired(region: MemoryController, root: MemoryController) -> N
     the first one, may write, too.
     """
     end = forget(region, "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     region.set_back(end)
     region.write_policy("region-a", "w1", subject="policies/p2")
     region.go_on_after("1")
@@ -338,33 +346,33 @@ def set_back_and_repaired(region: MemoryController, root: MemoryController) -> N
 def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(region, "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     region.set_back(end)
     forget(region, "w1")
     region.go_on_after("1")
-    repaired(*connected(region, root))
-    assert versions(region, "region-a") == {"v1", "w1"}
+    repair_and_reconnect(*connect_and_sync(region, root))
+    assert policy_versions(region, "region-a") == {"v1", "w1"}
     region.write_policy("region-a", "x1")
     assert not region.state.reappend_queue
-    assert versions(region, "region-a") == {"x1"}
+    assert policy_versions(region, "region-a") == {"x1"}
 
 
 @pytest.mark.parametrize("writer", ["region", "root"])
 def test_write_that_observed_recovered_events_causes_no_conflict(
     root: MemoryController, region: MemoryController, writer: str
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     set_back_and_repaired(region, root)
     if writer == "root":
         root.write_policy("region-a", "x1", unconfirmed=True)
-    repaired(*connected(region, root))
+    repair_and_reconnect(*connect_and_sync(region, root))
     if writer == "region":
         region.write_policy("region-a", "x1")
     assert not region.state.reappend_queue
-    connected(region, root)
-    assert versions(root, "region-a") == versions(region, "region-a") == {"x1"}
+    connect_and_sync(region, root)
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a") == {"x1"}
 
 
 @pytest.mark.parametrize("is_delivered", [True, False])
@@ -372,38 +380,38 @@ def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     root: MemoryController, region: MemoryController, is_delivered: bool
 ) -> None:
     """The region and the root are both set back. Only the zone still has what the root wrote first."""
-    zone = controller_below(region, "zone-a1-control", "zone-a1")
-    connected(region, root)
-    connected(zone, region)
+    zone = child_controller(region, "zone-a1-control", "zone-a1")
+    connect_and_sync(region, root)
+    connect_and_sync(zone, region)
     ends = {controller: len(controller.commits) for controller in (root, region)}
     root.write_policy("region-a", "v1", unconfirmed=True)
-    connected(region, root)
-    connected(zone, region)
+    connect_and_sync(region, root)
+    connect_and_sync(zone, region)
     for controller, end in ends.items():
         controller.set_back(end)
         controller.now_ms += 1000
     root.write_policy("region-a", "w1", unconfirmed=True)
-    connected(region, root)
+    connect_and_sync(region, root)
     region.write_policy("region-a", "x1")
     if is_delivered:
-        connected(region, root)
+        connect_and_sync(region, root)
 
-    below, above = connected(zone, region)
-    repaired(above, below)
-    connected(region, root)
+    below, above = connect_and_sync(zone, region)
+    repair_and_reconnect(above, below)
+    connect_and_sync(region, root)
     root.go_on_after("1")
-    below, above = connected(region, root)
-    repaired(above, below)
+    below, above = connect_and_sync(region, root)
+    repair_and_reconnect(above, below)
     root.submit(reappend_masked)
-    connected(region, root)
-    assert versions(root, "region-a") == versions(region, "region-a")
-    assert versions(root, "region-a") >= {"v1", "x1"}
+    connect_and_sync(region, root)
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
+    assert policy_versions(root, "region-a") >= {"v1", "x1"}
 
 
 def test_a_second_truncation_keeps_the_events_that_await_reappending(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     stream = stream_of(region)
     region.write_policy("region-a", "v1", subject="policies/other")
     first_seal = region.commits[-1].runs[0].seal
@@ -423,12 +431,12 @@ def test_a_parents_manifest_reveals_a_rollback_or_fork_without_any_events(
     def needs_full_bundle() -> bool:
         scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
         detector = BundleForkDetector(scope, region.identity.incarnation)
-        read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+        continue_fork_search(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
         return detector.is_incomplete
 
-    connected(region, root)
+    connect_and_sync(region, root)
     end = forget(region, "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     assert not needs_full_bundle()
     region.set_back(end)
     assert needs_full_bundle(), "the lost control events may have retired the signing key"
@@ -438,10 +446,10 @@ def test_a_parents_manifest_reveals_a_rollback_or_fork_without_any_events(
 
 def test_only_the_later_of_two_concurrent_repairs_truncates(root: MemoryController, region: MemoryController) -> None:
     write_two_versions(region, root)
-    earlier, later = connected(region, root), connected(region, root)
+    earlier, later = connect_and_sync(region, root), connect_and_sync(region, root)
 
     with pytest.raises(PeerError, match="another repair"):
-        repaired(*earlier)
-    repaired(*later)
+        repair_and_reconnect(*earlier)
+    repair_and_reconnect(*later)
 
-    assert versions(root, "region-a") == versions(region, "region-a") == {"v1", "w1"}
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a") == {"v1", "w1"}

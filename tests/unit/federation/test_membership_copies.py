@@ -16,7 +16,7 @@ from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, revocation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 
 def reconcile(at: MemoryController) -> MembershipCopies:
@@ -63,7 +63,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def zone(root: MemoryController) -> MemoryController:
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     reconcile(root)
     return zone
 
@@ -116,7 +116,7 @@ def test_the_decisions_of_a_child_are_not_sent_to_its_siblings(root: MemoryContr
 
 @pytest.mark.parametrize("domain", [ROOT, "zone"])
 def test_a_child_cannot_forge_a_copy(root: MemoryController, zone: MemoryController, domain: str) -> None:
-    controller_below(root, "victim-control", "victim")
+    child_controller(root, "victim-control", "victim")
     event = event_pb2.Event(subject="domains/victim", retirement={"domain": "victim"})
     content = event_pb2.MembershipCopy.Content(
         domain="victim",
@@ -142,7 +142,7 @@ def test_a_child_cannot_forge_a_copy(root: MemoryController, zone: MemoryControl
 
 
 def test_a_forged_context_does_not_cause_endless_writes(root: MemoryController, zone: MemoryController) -> None:
-    controller_below(zone, "site-control", "site")
+    child_controller(zone, "site-control", "site")
     root.receive_from(zone)
     backup = len(root.commits)
     retire(root, "site")
@@ -209,9 +209,9 @@ def test_a_decision_that_is_too_large_to_copy_does_not_block_others(root: Memory
 
 
 def test_invalidated_decision_is_not_reinstated(root: MemoryController) -> None:
-    region = controller_below(root, "region-control", "region")
-    zone = controller_below(region, "zone-control", "zone")
-    controller_below(zone, "site-control", "site")
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, "zone-control", "zone")
+    child_controller(zone, "site-control", "site")
     region.receive_from(zone)
     root.receive_from(region)
     retire(region, "site")
@@ -227,9 +227,9 @@ def test_invalidated_decision_is_not_reinstated(root: MemoryController) -> None:
 
 
 def test_a_decision_in_a_thiefs_fork_is_not_reinstated(root: MemoryController) -> None:
-    region = controller_below(root, "region-control", "region")
-    metro = controller_below(region, "metro-control", "metro")
-    controller_below(metro, "zone-control", "zone")
+    region = child_controller(root, "region-control", "region")
+    metro = child_controller(region, "metro-control", "metro")
+    child_controller(metro, "zone-control", "zone")
     region.receive_from(metro)
     theft = len(region.commits)
     forged = revoke(region, "forged")

@@ -67,7 +67,7 @@ def rank(_: Key, write: Write) -> Precedence:
     return Precedence(write.term, write_weight(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp)
 
 
-def folded(writes: list[Write]) -> Siblings:
+def merge_all(writes: list[Write]) -> Siblings:
     return functools.reduce(lambda held, w: merge(held, w), writes, ())
 
 
@@ -83,7 +83,7 @@ def histories(draw: st.DrawFn) -> list[Write]:
         if made and chance.random() < 0.5:
             source = chance.choice(origins)
             here[origin].extend(w for w in here[source] if w not in here[origin])
-        seen = folded(here[origin])
+        seen = merge_all(here[origin])
         sequence = 1 + sum(w.origin == origin for w in made)
         fresh = write(
             origin,
@@ -102,24 +102,24 @@ def histories(draw: st.DrawFn) -> list[Write]:
 def test_siblings_are_independent_of_write_order_and_duplicates(history: list[Write], chance: random.Random) -> None:
     shuffled = history + chance.choices(history, k=5)
     chance.shuffle(shuffled)
-    assert set(folded(shuffled)) == set(folded(history))
+    assert set(merge_all(shuffled)) == set(merge_all(history))
 
 
 @given(histories(), st.integers(0, 14))
 def test_merge_is_associative(history: list[Write], at: int) -> None:
-    left, right = folded(history[:at]), folded(history[at:])
-    assert set(folded([*left, *right])) == set(folded(history))
+    left, right = merge_all(history[:at]), merge_all(history[at:])
+    assert set(merge_all([*left, *right])) == set(merge_all(history))
 
 
 @given(histories())
 def test_siblings_are_exactly_the_writes_that_no_other_write_observed(history: list[Write]) -> None:
     maximal = {w for w in history if not any(covers(o.context, w.dot) for o in history)}
-    assert set(folded(history)) == maximal
+    assert set(merge_all(history)) == maximal
 
 
 @given(histories())
 def test_merge_is_idempotent(history: list[Write]) -> None:
-    held = folded(history)
+    held = merge_all(history)
     for again in history:
         assert merge(held, again) is held
 
@@ -128,7 +128,7 @@ def test_merge_is_idempotent(history: list[Write]) -> None:
 def test_winner_and_etag_do_not_depend_on_order(history: list[Write], chance: random.Random) -> None:
     shuffled = list(history)
     chance.shuffle(shuffled)
-    one, other = folded(history), folded(shuffled)
+    one, other = merge_all(history), merge_all(shuffled)
     first, second = pick_winner(KEY, one, rank), pick_winner(KEY, other, rank)
     assert first == second
     assert compute_etag(one, first) == compute_etag(other, second)
@@ -137,8 +137,8 @@ def test_winner_and_etag_do_not_depend_on_order(history: list[Write], chance: ra
 def test_causally_later_write_supersedes_regardless_of_clocks() -> None:
     first = write(A, 1, stamp=900, term=(9,))
     second = write(B, 1, (Dot(A, 1),), stamp=1, term=(1,))
-    assert folded([first, second]) == (second,)
-    assert folded([second, first]) == (second,)
+    assert merge_all([first, second]) == (second,)
+    assert merge_all([second, first]) == (second,)
 
 
 def test_write_merges_without_waiting_for_its_causal_predecessors() -> None:

@@ -15,12 +15,12 @@ from souverix.internal.v1.facts_pb2 import KeyGrant
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1.move_pb2 import MOVE_PHASE_ORDERED
 from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.federation.moving_site import NODE, REPORT, Site
+from tests.unit.federation.moving_site import NODE, REPORT, MovingSite
 
 
 @pytest.fixture
-def site() -> Site:
-    return Site()
+def site() -> MovingSite:
+    return MovingSite()
 
 
 def receive_control_lane(to: MemoryController, sender: MemoryController, without: str = "") -> None:
@@ -31,7 +31,7 @@ def receive_control_lane(to: MemoryController, sender: MemoryController, without
             to.receive(sender.name, run)
 
 
-def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(site: Site) -> None:
+def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(site: MovingSite) -> None:
     receive_control_lane(site.root, site.zone)
     assert site.coordinate() is MovePhase.OFFERED
     site.root.receive_from(site.zone)
@@ -39,7 +39,7 @@ def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(
     assert ACTUAL_STATE.read(site.root.state, "new", NODE) == REPORT
 
 
-def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: Site) -> None:
+def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: MovingSite) -> None:
     successor = site.successor()
     receive_control_lane(successor, site.root)
     assert [MovePhase(move.phase) for move in get_known_moves(successor.state)] == [MovePhase.COPIED]
@@ -49,7 +49,7 @@ def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: Site) 
     assert ACTUAL_STATE.read(successor.state, "new", NODE) == REPORT
 
 
-def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirmation(site: Site) -> None:
+def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirmation(site: MovingSite) -> None:
     root, region = site.root, site.region
     site.finish()
     region.write_policy("zone", "cut off", unconfirmed=True)
@@ -65,7 +65,9 @@ def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirm
 
 
 @pytest.mark.parametrize("rewritten_count", [0, 1, 2, 3])
-def test_restored_coordinator_copies_only_a_former_parents_original_writes(site: Site, rewritten_count: int) -> None:
+def test_restored_coordinator_copies_only_a_former_parents_original_writes(
+    site: MovingSite, rewritten_count: int
+) -> None:
     root, region = site.root, site.region
     site.finish()
     root_backup, region_backup = len(root.commits), len(region.commits)
@@ -93,7 +95,7 @@ def test_restored_coordinator_copies_only_a_former_parents_original_writes(site:
     assert is_copied == (not rewritten_count)
 
 
-def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(site: Site) -> None:
+def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(site: MovingSite) -> None:
     site.finish()
     stranger = MemoryController("x-control", "zone", site.root.root_signer)
     grant = KeyGrant(
@@ -109,7 +111,7 @@ def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(sit
 
 
 def test_source_keeps_its_log_until_all_its_writes_are_acknowledged(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: MovingSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.successor()
     with monkeypatch.context() as restored:
@@ -145,7 +147,7 @@ def test_move_can_be_cancelled_although_its_source_is_no_longer_declared() -> No
 
 
 def test_moves_get_unused_ids_after_a_stolen_predecessor_took_the_highest() -> None:
-    site = Site()
+    site = MovingSite()
     root, forged = site.root, site.move
     for order_id in (2**63 - 1, 2**63, 2**64 - 1):
         forged.order_id, forged.successor = order_id, f"forged-{order_id}"

@@ -28,15 +28,21 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import (
+    connect_and_sync,
+    exchange_frames,
+    open_session,
+    policy_versions,
+    write_node,
+)
 
 NODE = "nodes/gw-1"
 
 
 @pytest.fixture
 def a(root: MemoryController) -> MemoryController:
-    return controller_below(root, "a-control", "a")
+    return child_controller(root, "a-control", "a")
 
 
 @pytest.fixture
@@ -49,7 +55,7 @@ def b(root: MemoryController) -> MemoryController:
 
 def sync(child: MemoryController, parent: MemoryController) -> None:
     """Runs a session, which must stay open and become level."""
-    for side in connected(child, parent):
+    for side in connect_and_sync(child, parent):
         assert side.closed is None
         assert side.session.is_in_sync
         assert side.session.debt(side.now_ms).events == 0
@@ -87,8 +93,8 @@ def test_first_claim_to_arrive_owns_the_id_regardless_of_timestamps(
     declare_staging(a)
     sync(a, root)
     sync(b, root)
-    assert versions(root, "staging") == {"of a-control"}
-    assert versions(b, "staging") == {"of b-control"}
+    assert policy_versions(root, "staging") == {"of a-control"}
+    assert policy_versions(b, "staging") == {"of b-control"}
     assert find_domains_with_collision(b.replayed(), "domains/staging") == ("b",)
     assert not root.state.blocked
 
@@ -127,7 +133,7 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
     root.go_on_after("1")
     sync(b, root)
     sync(a, root)
-    assert versions(root, "staging") == {"of a-control"}
+    assert policy_versions(root, "staging") == {"of a-control"}
 
 
 def test_two_claims_are_not_decided_in_one_commit(root: MemoryController, a: MemoryController) -> None:
@@ -173,7 +179,7 @@ def test_id_assigned_on_both_sides_of_a_link_is_declined_in_both_directions(
     declare_staging(root, "b")
     sync(b, root)
     for end in (root, b):
-        assert versions(end, "staging") == {f"of {end.name}"}
+        assert policy_versions(end, "staging") == {f"of {end.name}"}
         assert len(end.state.siblings(Key("staging", "nodes/n1", NODE_SPEC))) == 1
         own = end.identity.domain
         assert check_collision(end.state, own, "b", "domains/staging").conditions
@@ -185,7 +191,7 @@ def test_reports_of_a_new_domain_do_not_overtake_its_throttled_declaration(
     budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
     budget.charge(DataCategory.RECORDS, 10, 0)
     declare_staging(b)
-    connected(b, root, {"get_budget": lambda _: budget})
+    connect_and_sync(b, root, {"get_budget": lambda _: budget})
     assert not any(stream.domain == "staging" for stream in root.state.streams)
 
 
@@ -201,7 +207,7 @@ def test_bundle_is_imported_without_its_losing_claim(
     assert {follower.classify(run) for run in runs} == {RunStatus.DECLINED, RunStatus.NEW}
     assert follower.has_new_collision
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
-    assert versions(root, "b") == {"after"}
+    assert policy_versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
     assert all(each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted))
 
@@ -229,20 +235,20 @@ def test_stored_stream_count_never_closes_a_session(
     for number in range(5):
         b.write_policy(f"d{number}", "later")
     sync(b, root)
-    assert versions(root, "d4") == {"later"}
+    assert policy_versions(root, "d4") == {"later"}
 
 
 def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_session(
     root: MemoryController, b: MemoryController
 ) -> None:
-    below, above = opened(b, root)
+    below, above = open_session(b, root)
     above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
     stream = stream_to_message(StreamId("zone", Origin(root.name, "1"), Lane.CONTROL))
     below.take(sync_pb2.Frame.FromString(above.outgoing.popleft()))
     above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
     named = sync_pb2.StreamPosition(stream=stream, sequence=3, chain_hash=bytes(32))
     above.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[named])))
-    exchange(below, above)
+    exchange_frames(below, above)
     assert (above.closed, above.live) == (None, 1)
 
 
@@ -254,7 +260,7 @@ def test_pending_streams_of_one_child_do_not_block_other_children(
     root.receive_from(a)
     b.write_policy("b", "first")
     sync(b, root)
-    assert versions(root, "b") == {"first"}
+    assert policy_versions(root, "b") == {"first"}
 
 
 # Nodes.
@@ -292,7 +298,7 @@ def test_loser_does_not_get_the_id_while_the_owner_is_not_visible(
 def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     root: MemoryController, b: MemoryController
 ) -> None:
-    first, second = (controller_below(b, f"z{n}-control", f"z{n}") for n in (1, 2))
+    first, second = (child_controller(b, f"z{n}-control", f"z{n}") for n in (1, 2))
     sync(b, root)
     for zone in (first, second):
         place(zone)

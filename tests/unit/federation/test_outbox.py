@@ -19,12 +19,12 @@ from federation.sync.outbox import (
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
 def region() -> MemoryController:
-    return controller_below(root_controller(), "region-a-control", "region-a")
+    return child_controller(root_controller(), "region-a-control", "region-a")
 
 
 def control_of(controller: MemoryController) -> StreamId:
@@ -79,7 +79,7 @@ def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
     return [(stream_from_message(run.stream), run.first_sequence, run.seal.sequence) for run in runs.runs]
 
 
-def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
+def take_ready(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     """Stream, first and last number of the runs that are ready, which are taken out."""
     found = []
     for runs, size in frames(outbox):
@@ -91,11 +91,11 @@ def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     return found
 
 
-def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId, int, int]]:
+def drain_outbox(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     found = []
     while (reading := outbox.next_read()) is not None:
         outbox.add_commits(reading, commits_from(controller, reading))
-        found += taken(outbox)
+        found += take_ready(outbox)
     return found
 
 
@@ -127,7 +127,7 @@ def test_event_bytes_are_sent_unchanged(region: MemoryController) -> None:
 def test_joined_runs_respect_the_strategys_event_limit(region: MemoryController) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
-    lengths = [last - first + 1 for _, first, last in drained(region, outbox_of(region, 2))]
+    lengths = [last - first + 1 for _, first, last in drain_outbox(region, outbox_of(region, 2))]
     assert lengths == [2, 2, 1]
 
 
@@ -266,7 +266,7 @@ def test_control_events_from_before_the_session_are_not_live(region: MemoryContr
 
 def test_only_requested_streams_are_sent(region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    streams = {stream for stream, _, _ in drained(region, outbox_of(region))}
+    streams = {stream for stream, _, _ in drain_outbox(region, outbox_of(region))}
     assert streams == {control_of(region)}
 
 
@@ -277,7 +277,7 @@ def test_only_missing_events_are_sent_even_within_a_run(region: MemoryController
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 3)
     outbox.reposition()
-    assert drained(region, outbox) == [(state_of(region), 4, 6)]
+    assert drain_outbox(region, outbox) == [(state_of(region), 4, 6)]
 
 
 def test_nothing_is_sent_to_a_peer_that_is_ahead(region: MemoryController) -> None:
@@ -285,7 +285,7 @@ def test_nothing_is_sent_to_a_peer_that_is_ahead(region: MemoryController) -> No
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 9)
     outbox.reposition()
-    assert drained(region, outbox) == []
+    assert drain_outbox(region, outbox) == []
     assert outbox.sent[state_of(region)] == 9
     assert outbox.is_drained
 
@@ -309,15 +309,15 @@ def test_stream_requested_mid_session_is_sent_from_its_first_event(region: Memor
     region.write_policy("region-a", "v1")
     outbox = new_outbox(region, wanted.__contains__)
     outbox.reposition()
-    assert drained(region, outbox) == [(control_of(region), 1, 1)]
+    assert drain_outbox(region, outbox) == [(control_of(region), 1, 1)]
     write_node(region)
 
     wanted.add(state_of(region))
-    before = drained(region, outbox)
+    before = drain_outbox(region, outbox)
     outbox.reposition()
 
     assert before == []
-    assert drained(region, outbox) == [(state_of(region), 1, 5)]
+    assert drain_outbox(region, outbox) == [(state_of(region), 1, 5)]
 
 
 def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) -> None:
@@ -333,7 +333,10 @@ def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) ->
     outbox.reposition()
     outbox.add_commits(reading, commits_from(region, reading))
 
-    assert sorted(taken(outbox) + drained(region, outbox)) == [(control_of(region), 1, 1), (state_of(region), 1, 1)]
+    assert sorted(take_ready(outbox) + drain_outbox(region, outbox)) == [
+        (control_of(region), 1, 1),
+        (state_of(region), 1, 1),
+    ]
 
 
 def test_control_stream_requested_mid_session_also_has_priority(region: MemoryController) -> None:
@@ -343,11 +346,11 @@ def test_control_stream_requested_mid_session_also_has_priority(region: MemoryCo
         write_node(region)
     outbox = new_outbox(region, wanted.__contains__)
     outbox.reposition()
-    drained(region, outbox)
+    drain_outbox(region, outbox)
     for _ in range(3):
         write_node(region)
 
     wanted.add(control_of(region))
     outbox.reposition()
 
-    assert drained(region, outbox) == [(control_of(region), 1, 1), (state_of(region), 4, 6)]
+    assert drain_outbox(region, outbox) == [(control_of(region), 1, 1), (state_of(region), 4, 6)]

@@ -15,20 +15,20 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
 from tests.support.fakes.federation_fixture import MemoryController
-from tests.unit.federation.session_wire import Side, connected, exchange, write_node
+from tests.unit.federation.session_wire import SessionEnd, connect_and_sync, exchange_frames, write_node
 
 DOMAIN = "region-a"
 REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 
 
-def report(below: Side, above: Side) -> None:
+def report(below: SessionEnd, above: SessionEnd) -> None:
     state = node_pb2.ActualState(components=running_app(f"1.{len(below.controller.commits)}"))
     below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
     below.carry_out(below.session.on_commit(below.now_ms, is_routine=True))
-    exchange(below, above)
+    exchange_frames(below, above)
 
 
-def has_all(below: Side, above: Side) -> bool:
+def has_all(below: SessionEnd, above: SessionEnd) -> bool:
     streams = below.controller.state.streams
     return all(above.controller.state.received(s) == held.received for s, held in streams.items())
 
@@ -42,7 +42,7 @@ def test_only_report_only_commits_may_be_delayed() -> None:
 def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
     root: MemoryController, region: MemoryController
 ) -> None:
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     below.commits_a_reading = 100
     for _ in range(BURST):
         report(below, above)
@@ -63,7 +63,7 @@ def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
 def test_tick_or_other_write_flushes_all_paced_reports(
     root: MemoryController, region: MemoryController, steps: list[tuple[int, bool]]
 ) -> None:
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     for reports, is_tick in steps:
         for _ in range(reports):
             report(below, above)
@@ -72,7 +72,7 @@ def test_tick_or_other_write_flushes_all_paced_reports(
         else:
             write_node(region, DOMAIN)
             below.wake()
-        exchange(below, above)
+        exchange_frames(below, above)
         assert has_all(below, above)
         assert below.session.is_in_sync
 
@@ -81,7 +81,7 @@ def test_tick_or_other_write_flushes_all_paced_reports(
 def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledgements(
     root: MemoryController, region: MemoryController, is_routine: bool, frames: int
 ) -> None:
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
     below.sent.clear()
     command = facts_pb2.CommandFact(command_id="c1")
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))

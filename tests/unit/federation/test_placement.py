@@ -27,7 +27,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 OLD = "edge-a1"
@@ -40,8 +40,8 @@ class Fleet:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.old = controller_below(self.root, "edge-a1-control", OLD)
-        self.new = controller_below(self.root, "edge-a2-control", NEW)
+        self.old = child_controller(self.root, "edge-a1-control", OLD)
+        self.new = child_controller(self.root, "edge-a2-control", NEW)
         self.old.submit(create)
         self.root.receive_from(self.old)
 
@@ -54,7 +54,7 @@ class RegionalFleet(Fleet):
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.old = self.new = controller_below(self.root, "region-control", REGION)
+        self.old = self.new = child_controller(self.root, "region-control", REGION)
         for domain in (OLD, NEW):
             self.old.declare(domain, REGION)
         self.old.submit(create)
@@ -91,7 +91,7 @@ def versions(controller: MemoryController, domain: str) -> set[str]:
 
 def test_common_ancestor_is_the_nearest_domain_containing_both() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.declare("edge-a1", "region-a")
     region.declare("edge-a2", "region-a")
     table = region.state.authority

@@ -28,8 +28,8 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.support.fakes.federation_store import MemoryStore, contents
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.federation_store import MemoryStore, state_contents
 
 ZONE = "zone"
 
@@ -45,7 +45,7 @@ BODIES: dict[Aspect, Sequence[Any]] = {
 }
 
 
-class Drafted(NamedTuple):
+class DraftedWrite(NamedTuple):
     subject: str
     aspect: Aspect
     value: int
@@ -60,7 +60,7 @@ def rarely(usual: Any, other: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 
 DRAFTS = st.builds(
-    Drafted,
+    DraftedWrite,
     st.sampled_from(["nodes/n1", "nodes/n2"]),
     st.sampled_from([*sorted(BODIES), ACTUAL_STATE]),
     st.integers(0, 1),
@@ -85,7 +85,7 @@ class StateWithoutPlainWrites(FederationState):
         return iter(writes)
 
 
-def draft(proposal: Proposal, drafts: Sequence[Drafted]) -> None:
+def draft(proposal: Proposal, drafts: Sequence[DraftedWrite]) -> None:
     for each in drafts:
         claimed = (Dot(proposal.identity.origin, each.claimed),) if each.claimed else None
         proposal.write(
@@ -130,9 +130,9 @@ def check_both_paths_agree(controller: MemoryController) -> None:
     for commit in controller.commits:
         changed = at_once.apply(commit.offset, commit)
         assert changes(changed) == changes(one_by_one.apply(commit.offset, commit))
-        assert contents(at_once) == contents(one_by_one)
+        assert state_contents(at_once) == state_contents(one_by_one)
         assert changes(changed) == changes(evicting.apply(commit.offset, commit))
-        assert contents(at_once) == contents(evicting)
+        assert state_contents(at_once) == state_contents(evicting)
         store.record_commit(changed)
         store.store(cools=lambda: True)
 
@@ -146,18 +146,18 @@ def late_observer(root: MemoryController) -> MemoryController:
     return observer
 
 
-def policy(value: int) -> list[Drafted]:
-    return [Drafted("nodes/n1", POLICY, value, "", False, None)]
+def policy(value: int) -> list[DraftedWrite]:
+    return [DraftedWrite("nodes/n1", POLICY, value, "", False, None)]
 
 
 # A resolution that arrives before one of the values that it resolves is rare in random histories.
 @example([(0, policy(0)), (1, policy(1)), (0, "receive"), (0, policy(0))])
 @given(st.lists(STEPS, min_size=4, max_size=14))
 def test_any_history_gives_the_same_state_and_the_same_changes_on_both_paths(
-    steps: list[tuple[int, list[Drafted] | str]],
+    steps: list[tuple[int, list[DraftedWrite] | str]],
 ) -> None:
     root = root_controller()
-    controllers = [root, controller_below(root, "zone-control", ZONE)]
+    controllers = [root, child_controller(root, "zone-control", ZONE)]
     for who, what in [*steps, (0, "receive"), (1, "receive")]:
         controllers[who].now_ms += 1
         if what == "term":

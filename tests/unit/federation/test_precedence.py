@@ -19,7 +19,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 from tests.support.fakes.federation_store import MemoryStore
 
 ZONE, OTHER = "edge-a1", "edge-a2"
@@ -32,8 +32,8 @@ class Fleet:
 
     def __init__(self, strategy: domain_pb2.ConflictStrategy = domain_pb2.CONFLICT_STRATEGY_UNSPECIFIED) -> None:
         self.root = root_controller()
-        self.zone = controller_below(self.root, "edge-a1-control", ZONE)
-        self.other = controller_below(self.root, "edge-a2-control", OTHER)
+        self.zone = child_controller(self.root, "edge-a1-control", ZONE)
+        self.other = child_controller(self.root, "edge-a2-control", OTHER)
         self.zone.set_strategy(ZONE, strategy)
         self.other.set_strategy(OTHER, strategy)
         self.sync()

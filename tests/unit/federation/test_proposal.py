@@ -14,7 +14,7 @@ from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, P
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 P1_DIGEST = b"8 bytes."
@@ -27,7 +27,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def proposal_of(controller: MemoryController, parent_ms: int | None = None) -> Proposal:

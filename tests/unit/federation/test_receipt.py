@@ -12,7 +12,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import MAX_RUN_BYTES, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -24,7 +24,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def proposal_of(controller: MemoryController) -> Proposal:
@@ -96,7 +96,7 @@ def test_run_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryC
     assert proposal.is_empty
 
 
-def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
+def rejection_reason(controller: MemoryController, run: event_pb2.Run) -> str:
     """Why a run is kept without effect."""
     assert controller.submit(lambda p: p.receive("a peer", run)) is Receipt.QUARANTINED
     [refused] = controller.commits[-1].quarantined
@@ -113,7 +113,7 @@ def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, 
     # Its seal is good: it was damaged on the way, or a log was set back.
     assert root.submit(lambda p: p.receive("x", changed)) is Receipt.GAP
     changed.seal.signature = bytes(64)
-    assert refusal(root, changed) == "CHAIN_MISMATCH"
+    assert rejection_reason(root, changed) == "CHAIN_MISMATCH"
 
 
 def test_run_with_an_invalid_seal_is_quarantined(root: MemoryController, region: MemoryController) -> None:
@@ -121,13 +121,13 @@ def test_run_with_an_invalid_seal_is_quarantined(root: MemoryController, region:
     forged = event_pb2.Run()
     forged.CopyFrom(last_run(region))
     forged.seal.signature = bytes(64)
-    assert refusal(root, forged) == "SEAL_INVALID"
+    assert rejection_reason(root, forged) == "SEAL_INVALID"
 
 
 def test_run_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     run = sealed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
-    assert refusal(root, run) == "UNDECODABLE"
+    assert rejection_reason(root, run) == "UNDECODABLE"
 
 
 @pytest.mark.parametrize("incarnation", ["1", "1-2", "2"])
@@ -142,7 +142,7 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.GAP
     forged = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     forged.seal.signature = bytes(64)
-    assert refusal(region, forged) == "OWN_STREAM_AHEAD"
+    assert rejection_reason(region, forged) == "OWN_STREAM_AHEAD"
 
 
 def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_known(

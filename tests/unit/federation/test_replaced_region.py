@@ -17,9 +17,9 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.unit.federation.sealed_tree import ZONE, Tree
-from tests.unit.federation.session_wire import connected, versions
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
+from tests.unit.federation.session_wire import connect_and_sync, policy_versions
 
 
 def replace(root: MemoryController, stolen: MemoryController) -> MemoryController:
@@ -36,13 +36,13 @@ def replace(root: MemoryController, stolen: MemoryController) -> MemoryControlle
 
 def sync(child: MemoryController, parent: MemoryController) -> None:
     """Runs a session, and another one if the child ends the first to receive runs that waited for a key."""
-    if connected(child, parent)[0].closed:
-        connected(child, parent)
+    if connect_and_sync(child, parent)[0].closed:
+        connect_and_sync(child, parent)
 
 
 def test_positions_are_compared_again_once_the_valid_fork_has_arrived() -> None:
     root = root_controller()
-    stolen = controller_below(root, "region-control", "region")
+    stolen = child_controller(root, "region-control", "region")
     stolen.write_policy("region", "genuine")
     root.receive_from(stolen)
     region = replace(root, stolen)
@@ -63,7 +63,7 @@ def test_positions_are_compared_again_once_the_valid_fork_has_arrived() -> None:
 @pytest.mark.parametrize("domain", [ROOT, "unknown"])
 def test_revoked_key_starts_no_stream_in_the_new_generation(domain: str) -> None:
     root = root_controller()
-    stolen = controller_below(root, "region-control", "region")
+    stolen = child_controller(root, "region-control", "region")
     incarnation = replace(root, stolen).identity.incarnation
     stolen.identity = Identity(stolen.name, "region", incarnation)
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
@@ -76,8 +76,8 @@ def test_revoked_key_starts_no_stream_in_the_new_generation(domain: str) -> None
 
 def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zone() -> None:
     root = root_controller()
-    stolen = controller_below(root, "region-control", "region")
-    zone = controller_below(stolen, "zone-control", "zone")
+    stolen = child_controller(root, "region-control", "region")
+    zone = child_controller(stolen, "zone-control", "zone")
     root.receive_from(stolen)
     region = replace(root, stolen)
     stolen.identity, stolen.signer = region.identity, Ed25519Signer.generate()
@@ -93,13 +93,13 @@ def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zon
 
 @pytest.mark.parametrize("truncated_writer", ["root", "region"])
 def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_free(truncated_writer: str) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     stolen, zone, domain = tree.region, tree.zone, tree.region.identity.domain
     writer = tree.root if truncated_writer == "root" else stolen
     ends = {each: event_pb2.Seal() for each in writer.state.own_streams()}
     zone.submit(lambda p: truncate(p, ends, stolen.name))
     region = replace(tree.root, stolen)
-    connected(region, tree.root)
+    connect_and_sync(region, tree.root)
     stolen.identity, stolen.signer = region.identity, Ed25519Signer.generate()
     with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
         stolen.write_policy(domain, "forged")
@@ -109,12 +109,12 @@ def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_fr
     region.write_policy(domain, "genuine")
     sync(zone, region)
 
-    assert versions(zone, domain) == {"genuine"}
+    assert policy_versions(zone, domain) == {"genuine"}
 
 
 def test_a_new_zone_receives_its_declaration_from_a_replaced_region() -> None:
     root = root_controller()
-    region = replace(root, controller_below(root, "region-control", "region"))
+    region = replace(root, child_controller(root, "region-control", "region"))
     zone = MemoryController("zone-control", "zone", root.root_signer)
     region.declare("zone", "region", zone)
 

@@ -45,14 +45,14 @@ def test_oldest_requests_are_evicted_at_the_limit() -> None:
     assert [requests.unpack(packed).sequence for _, packed in requests.newest_entries(1)] == [4]
 
 
-def updating(**fields: str) -> node_pb2.UpdateNodeRequest:
+def update_request(**fields: str) -> node_pb2.UpdateNodeRequest:
     request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", **fields))  # type: ignore[arg-type]
     request.node.spec.labels.update({"site": "lisbon", "rack": "7"})
     return request
 
 
 def test_request_identity_ignores_field_order() -> None:
-    request = updating(etag="e1")
+    request = update_request(etag="e1")
     parts = (
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(etag="e1")),
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(spec=node_pb2.NodeSpec(labels={"rack": "7"}))),
@@ -66,12 +66,12 @@ def test_request_identity_ignores_field_order() -> None:
 
 
 def test_request_identity_ignores_response_options() -> None:
-    waiting = updating()
+    waiting = update_request()
     waiting.request_id, waiting.durable_at = "r1", "global"
-    assert request_digest(METHOD, waiting) == request_digest(METHOD, updating())
+    assert request_digest(METHOD, waiting) == request_digest(METHOD, update_request())
 
 
 def test_request_identity_covers_the_method_and_all_other_fields() -> None:
-    digest = request_digest(METHOD, updating())
-    assert digest != request_digest(METHOD, updating(etag="e1"))
-    assert digest != request_digest("/souverix.v1.NodeService/DeleteNode", updating())
+    digest = request_digest(METHOD, update_request())
+    assert digest != request_digest(METHOD, update_request(etag="e1"))
+    assert digest != request_digest("/souverix.v1.NodeService/DeleteNode", update_request())

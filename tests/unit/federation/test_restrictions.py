@@ -25,38 +25,46 @@ from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import MemoryController, controller_below
-from tests.support.fakes.federation_store import MemoryStore, contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, taken, version
+from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.unit.federation.sealed_tree import (
+    ZONE,
+    CompromisedTree,
+    facts,
+    receive_batch,
+    runs_of,
+    stream_of,
+    winning_version,
+)
 
 # What a seal voids.
 
 
-def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: Tree) -> None:
+def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "honest")
     tree.region.receive_from(tree.zone)
     at = tree.region.state.streams[stream_of(tree.zone)]
     position = (at.received, at.chain_hash)
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
-    assert version(tree.region.state) == "evil"
+    assert winning_version(tree.region.state) == "evil"
 
     tree.region.expel(tree.zone.name, {stream_of(tree.zone): position})
 
-    assert version(tree.region.state) == "honest"
+    assert winning_version(tree.region.state) == "honest"
     held = tree.region.state.streams[stream_of(tree.zone)]
     assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_SEALED")
 
 
-def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> None:
+def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: CompromisedTree) -> None:
     tree.region.expel(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
     [run] = runs_of(tree.zone)
-    assert taken(tree.region, run) is Receipt.QUARANTINED
-    assert version(tree.region.state) == ""
+    assert receive_batch(tree.region, run) is Receipt.QUARANTINED
+    assert winning_version(tree.region.state) == ""
 
 
-def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(tree: Tree) -> None:
+def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
@@ -66,11 +74,11 @@ def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(
     tree.zone.receive_from(tree.region)
 
     for controller in (tree.root, tree.region, tree.zone):
-        assert version(controller.state) == ""
-        assert contents(controller.replayed()) == contents(controller.state)
+        assert winning_version(controller.state) == ""
+        assert state_contents(controller.replayed()) == state_contents(controller.state)
 
 
-def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
+def test_lowest_position_of_several_revocations_applies(tree: CompromisedTree) -> None:
     for number in range(4):
         tree.zone.write_policy(ZONE, f"v{number}")
     tree.root.receive_from(tree.zone)
@@ -81,27 +89,27 @@ def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
         by.expel(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
     tree.root.receive_from(tree.region)
     tree.region.receive_from(tree.root)
-    assert version(tree.root.state) == version(tree.region.state) == "v0"
+    assert winning_version(tree.root.state) == winning_version(tree.region.state) == "v0"
 
 
-def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: Tree) -> None:
+def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: CompromisedTree) -> None:
     """The zone declares a domain below it after it was taken over; its controller's writes rest on that."""
-    evil = controller_below(tree.zone, "evil-control", "evil")
+    evil = child_controller(tree.zone, "evil-control", "evil")
     evil.write_policy("evil", "evil", subject="policies/p2")
     tree.region.receive_from(tree.zone)
     tree.region.receive_from(evil)
     key = Key("evil", "policies/p2", POLICY)
-    assert version(tree.region.state, key) == "evil"
+    assert winning_version(tree.region.state, key) == "evil"
 
     tree.region.expel(tree.zone.name, {})
 
-    assert version(tree.region.state, key) == ""
+    assert winning_version(tree.region.state, key) == ""
     assert "evil" not in tree.region.state.authority.records
     held = tree.region.state.streams[stream_of(evil)]
     assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
 
 
-def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Tree) -> None:
+def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "v1")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
@@ -109,7 +117,7 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Tree)
     position = (before.received, before.chain_hash)
     tree.region.expel(tree.zone.name, {})
     tree.root.receive_from(tree.region)
-    assert version(tree.root.state) == ""
+    assert winning_version(tree.root.state) == ""
     others = {
         stream: (held.received, held.chain_hash)
         for stream, held in tree.root.state.streams.items()
@@ -119,11 +127,11 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Tree)
 
     tree.root.expel(tree.region.name, {**others, zone_control: position})
 
-    assert version(tree.root.state) == "v1"
-    assert contents(tree.root.replayed()) == contents(tree.root.state)
+    assert winning_version(tree.root.state) == "v1"
+    assert state_contents(tree.root.replayed()) == state_contents(tree.root.state)
 
 
-def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> None:
+def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: CompromisedTree) -> None:
     """The compromised controller tells one side another history than its parent."""
     stream = stream_of(tree.zone)
     observer = tree.observer()
@@ -144,7 +152,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
             events=[event],
             seal=seal(tree.zone.signer, stream, number, chain),
         )
-        assert taken(observer, run) is Receipt.ACCEPTED
+        assert receive_batch(observer, run) is Receipt.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
@@ -153,12 +161,12 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
     for run in (run for commit in tree.region.commits for run in commit.runs):
         observer.submit(partial(Proposal.receive, peer=tree.region.name, run=run))
 
-    assert version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
+    assert winning_version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
     assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONFLICT"
-    assert contents(observer.replayed()) == contents(observer.state)
+    assert state_contents(observer.replayed()) == state_contents(observer.state)
 
 
-def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
+def test_a_fork_of_a_revoked_stream_is_quarantined(tree: CompromisedTree) -> None:
     """A gap would close the link again after every reconnect, if neither side holds the valid version."""
     stream = stream_of(tree.zone)
     tree.zone.write_policy(ZONE, "v1")
@@ -170,20 +178,20 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
         events=held.events,
         seal=seal(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
     )
-    assert taken(tree.region, fork, tree.root.name) is Receipt.GAP
+    assert receive_batch(tree.region, fork, tree.root.name) is Receipt.GAP
 
     tree.region.expel(tree.zone.name)
 
-    assert taken(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
-    assert taken(tree.region, fork, tree.zone.name) is Receipt.QUARANTINED
-    assert version(tree.region.state) == "v1"
+    assert receive_batch(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
+    assert receive_batch(tree.region, fork, tree.zone.name) is Receipt.QUARANTINED
+    assert winning_version(tree.region.state) == "v1"
 
 
 # Who may seal.
 
 
-def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> None:
-    sibling = controller_below(tree.region, "edge-a2-control", "edge-a2")
+def test_only_streams_of_downstream_controllers_can_be_revoked(tree: CompromisedTree) -> None:
+    sibling = child_controller(tree.region, "edge-a2-control", "edge-a2")
     tree.root.receive_from(tree.region)
     with pytest.raises(DomainOutOfScope):
         require_downstream_domain(sibling.state, "edge-a2", tree.root.name)
@@ -203,7 +211,9 @@ def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> No
         ("region", "region-a-control", "region-a", "SELF_GRANT"),
     ],
 )
-def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str, domain: str, reason: str) -> None:
+def test_revocation_from_downstream_is_rejected(
+    tree: CompromisedTree, by: str, whose: str, domain: str, reason: str
+) -> None:
     writer: MemoryController = getattr(tree, by)
     sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
     writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x"))
@@ -216,7 +226,7 @@ def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str,
 # The next incarnation.
 
 
-def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: Tree) -> None:
+def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
@@ -236,7 +246,7 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tre
     tree.root.receive_from(tree.region)
     tree.root.receive_from(tree.zone)
 
-    assert version(tree.region.state) == version(tree.root.state) == "healed"
+    assert winning_version(tree.region.state) == winning_version(tree.root.state) == "healed"
     stream = StreamId(
         ZONE, tree.zone.identity.origin._replace(incarnation=f"{tree.zone.identity.incarnation}-2"), Lane.STATE
     )
@@ -250,7 +260,7 @@ def write_in_ungranted_generation(thief: MemoryController) -> None:
         thief.write_policy(ZONE, "evil")
 
 
-def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: Tree) -> None:
+def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: CompromisedTree) -> None:
     """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
@@ -264,27 +274,27 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tre
     tree.region.expel(tree.zone.name)
     observer.receive_from(tree.region)
 
-    assert version(observer.state) == ""
+    assert winning_version(observer.state) == ""
     assert observer.state.streams[stream_of(thief)].waiting_reason == "KEY_NOT_VALID"
 
 
-def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tree) -> None:
+def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: CompromisedTree) -> None:
     tree.zone.go_on_after("1")
     tree.zone.write_policy(ZONE, "restored")
     tree.zone.signer = Ed25519Signer.generate()
     tree.region.expel(tree.zone.name)
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
-    assert version(tree.zone.state) == ""
+    assert winning_version(tree.zone.state) == ""
 
     tree.zone.go_on()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive(tree.zone.name, tree.zone.commits[-1].runs[0])
-    assert version(tree.region.state) == "healed"
+    assert winning_version(tree.region.state) == "healed"
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: Tree, is_restored: bool) -> None:
+def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: CompromisedTree, is_restored: bool) -> None:
     if is_restored:
         tree.zone.go_on_after("1")
     tree.zone.change_key(tree.region)
@@ -294,7 +304,7 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: Tree, is
     assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
 
 
-def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: Tree) -> None:
+def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: CompromisedTree) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
     region.go_on_after("1")
     sealed = region.expel(tree.zone.name)
@@ -305,11 +315,11 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
 # Any order.
 
 
-def history(chance: random.Random) -> Tree:
+def history(chance: random.Random) -> CompromisedTree:
     """A tree in which keys change, a zone is taken over, sealed and goes on."""
-    tree = Tree()
+    tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
-    branch = controller_below(zone, "branch-control", "branch")
+    branch = child_controller(zone, "branch-control", "branch")
 
     def write(by: MemoryController, domain: str) -> None:
         by.write_policy(domain, f"v{chance.random()}", subject=f"policies/p{chance.randrange(2)}")
@@ -376,13 +386,13 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
         observer = tree.observer()
         while streams:
             stream = chance.choice(sorted(streams))
-            taken(observer, streams[stream].pop(0))
+            receive_batch(observer, streams[stream].pop(0))
             if not streams[stream]:
                 del streams[stream]
         # What was refused is sent again in the next session.
         for _ in writers:
             for run in runs_of(*writers):
-                taken(observer, run)
+                receive_batch(observer, run)
         assert facts(observer.replayed()) == facts(observer.state)
         outcomes.append(facts(observer.state))
     assert outcomes[0] == outcomes[1]
@@ -397,7 +407,7 @@ def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None
     observer = tree.observer()
     runs = runs_of(tree.root, tree.region, tree.zone, branch)
     for run in sorted(runs, key=lambda run: (run.first_sequence, chance.random())):
-        taken(observer, run)
+        receive_batch(observer, run)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
     state, store = FederationState(*fresh, whole.validity.preloaded), MemoryStore()
@@ -409,5 +419,5 @@ def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None
             state = store.restored(FederationState(*fresh))
             for later in observer.commits[state.next_offset : commit.offset + 1]:
                 store.record_commit(state.apply(later.offset, later))
-    assert contents(state) == contents(whole)
+    assert state_contents(state) == state_contents(whole)
     assert state.validity.is_final

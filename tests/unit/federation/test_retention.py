@@ -27,8 +27,8 @@ from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import app_state, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on
-from tests.unit.federation.session_wire import connected
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, continue_fork_search
+from tests.unit.federation.session_wire import connect_and_sync
 
 DAY_MS = 86_400_000
 
@@ -123,11 +123,11 @@ def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
 
 
 def test_peer_offline_beyond_retention_gets_current_values(root: MemoryController, region: MemoryController) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(9):
         report(region, f"v{number}", node=f"n{number % 2}")
     keep_days(region, 1)
-    _, above = connected(region, root)
+    _, above = connect_and_sync(region, root)
     assert set(above.receipts) == {Receipt.ACCEPTED}
     ours = {key: raw for key, raw in view(region.state).items() if key.domain == "region-a"}
     theirs = {key: raw for key, raw in view(root.state).items() if key.domain == "region-a"}
@@ -138,35 +138,35 @@ def test_peer_offline_beyond_retention_gets_current_values(root: MemoryControlle
 def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = len(region.commits)
     for number in range(9):
         report(region, f"v{number}")
-    connected(region, root)
+    connect_and_sync(region, root)
     before = view(region.state)
     root.now_ms += 9 * DAY_MS
     assert keep_days(root, 1) == 8
     region.set_back(end)
     region.go_on_after("1")
-    connected(region, root)
+    connect_and_sync(region, root)
     assert view(region.state) == before
 
 
 def test_a_restored_parent_recovers_pruned_history_from_a_child(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = len(root.commits)
     for number in range(5):
         report(root, f"v{number}")
     assert keep_days(root, -1) == 4
     region.now_ms = root.now_ms
-    connected(region, root)
+    connect_and_sync(region, root)
     before = view(root.state)
     root.set_back(end)
     root.go_on_after("1")
 
-    connected(region, root)
+    connect_and_sync(region, root)
 
     assert view(root.state) == before
 
@@ -197,8 +197,8 @@ def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) 
 def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "zone-control", "zone")
-    connected(region, root)
+    zone = child_controller(region, "zone-control", "zone")
+    connect_and_sync(region, root)
     stream = reports_of(region)
     report(region, "v1")
     [run] = region.commits[-1].runs
@@ -228,8 +228,8 @@ def test_forks_are_detected_among_pruned_events(
     keep_days(region, -1)
 
     position = PeerPosition(stream, 2, root.state.chain_hash(stream))
-    assert read_on(has_position(region.state, position), region.read) is not is_forked
-    run = read_on(read_run(region.state.streams[stream].index, stream, 3), region.read)
+    assert continue_fork_search(has_position(region.state, position), region.read) is not is_forked
+    run = continue_fork_search(read_run(region.state.streams[stream].index, stream, 3), region.read)
     receipt = root.submit(lambda p: p.receive(region.name, run))
     assert receipt is (Receipt.GAP if is_forked else Receipt.ACCEPTED)
 
@@ -239,7 +239,7 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     root: MemoryController, region: MemoryController, is_inside: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.sync.bundle_forks.MAX_FORK_BYTES", 1)
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(5):
         report(region, f"v{number}")
     end, stream = len(region.commits), reports_of(region)
@@ -257,13 +257,13 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
 
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
     detector = BundleForkDetector(scope, region.identity.incarnation)
-    read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+    continue_fork_search(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
     for run in runs:
-        read_on(detector.add_run(run), region.read)
-    result = read_on(search := detector.compare(), region.read)
+        continue_fork_search(detector.add_run(run), region.read)
+    result = continue_fork_search(search := detector.compare(), region.read)
     while isinstance(result, event_pb2.Run):
         offset = region.submit(partial(adopt, run=result, peer=root.name))
-        result = read_on(search, region.read, offset)
+        result = continue_fork_search(search, region.read, offset)
     assert stream in result.local_truncations
     region.submit(lambda p: truncate(p, result.local_truncations, root.name, result.adopted_offset))
     for run in runs[region.state.received(stream) :]:
@@ -276,7 +276,7 @@ def test_a_truncation_splits_runs_that_were_joined_meanwhile(root: MemoryControl
     for number in range(5):
         report(region, f"v{number}")
     stream = reports_of(region)
-    seal = read_on(read_seal(region.state, stream, 2), region.read)
+    seal = continue_fork_search(read_seal(region.state, stream, 2), region.read)
     keep_days(region, -1)
 
     region.submit(lambda p: truncate(p, {stream: seal}, root.name))
@@ -344,7 +344,7 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
     root.now_ms = region.now_ms
     root.receive_from(region)
     stream = reports_of(region)
-    seal = read_on(read_seal(region.state, stream, valid.sequence), region.read)
+    seal = continue_fork_search(read_seal(region.state, stream, valid.sequence), region.read)
     report(region, "void")
     assert keep_days(region, -1) == 1
     if cause == "fork repair":
@@ -435,7 +435,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     root: MemoryController, region: MemoryController, overlaps: bool
 ) -> None:
     region.receive_from(root)
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     report(zone, "v1")
     region.receive_from(zone)
     backup, stolen_commits = len(region.commits), zone.commits[:]
@@ -458,7 +458,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     for run in (zone.commits[-1].runs[0], collapsed):
         region.submit(partial(receive_on_link, scope=scope, run=run))
 
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
 
     assert below.comparison is not None
     assert below.comparison.local_truncations[reports_of(zone)].sequence == 1

@@ -19,14 +19,14 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import read_on
-from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, version
-from tests.unit.federation.session_wire import connected
+from tests.support.fakes.federation_fixture import continue_fork_search
+from tests.unit.federation.sealed_tree import POLICY, ZONE, CompromisedTree, facts, runs_of, stream_of, winning_version
+from tests.unit.federation.session_wire import connect_and_sync
 
 
-def forked(lost_writes: int) -> Tree:
+def forked_tree(lost_writes: int) -> CompromisedTree:
     """Returns a tree whose zone was rolled back with its region, and then wrote `new1` and `new2`."""
-    tree = Tree()
+    tree = CompromisedTree()
     zone_end, region_end = len(tree.zone.commits), len(tree.region.commits)
     for number in range(1, lost_writes + 1):
         tree.zone.write_policy(ZONE, f"old{number}")
@@ -42,27 +42,27 @@ def forked(lost_writes: int) -> Tree:
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
 def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -> None:
-    tree = forked(lost_writes)
+    tree = forked_tree(lost_writes)
     tree.region.expel(tree.zone.name)
-    _, above = connected(tree.region, tree.root)
+    _, above = connect_and_sync(tree.region, tree.root)
     assert set(above.receipts) == {Receipt.ACCEPTED}
     assert above.closed or above.session.scope.state.validity.needs_rebuild
 
-    below, above = connected(tree.region, tree.root)
+    below, above = connect_and_sync(tree.region, tree.root)
     found = above.comparison
     assert below.comparison is None
     assert found is not None
     tree.root.submit(lambda p: truncate(p, found.local_truncations, tree.region.name, found.adopted_offset))
 
     assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
-    assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
-    assert version(tree.root.state) == "new2"
+    assert all(side.session.is_in_sync for side in connect_and_sync(tree.region, tree.root))
+    assert winning_version(tree.root.state) == "new2"
     assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]
 
 
 @pytest.mark.parametrize("hides_events", [False, True])
 def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> None:
-    tree = forked(1)
+    tree = forked_tree(1)
     stream, named = stream_of(tree.zone), bytes(32)
     tree.root.expel(tree.zone.name, {stream: (2, named)})
     first, second = runs_of(tree.zone)
@@ -72,35 +72,35 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
         run.seal.CopyFrom(seal(tree.zone.signer, stream, 2, named))
 
     search = compare(tree.root.state, "1", tree.region.name, [PeerPosition(stream, 2, named)], peer_is_parent=False)
-    read_on(search, tree.root.read)
-    read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
+    continue_fork_search(search, tree.root.read)
+    continue_fork_search(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
 
-    assert read_on(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
+    assert continue_fork_search(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
 
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
 def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: int) -> None:
-    tree = forked(lost_writes)
+    tree = forked_tree(lost_writes)
     root, region = tree.root, tree.region
     region.expel(tree.zone.name)
     root.receive(region.name, region.commits[-1].runs[0])
     scope = LinkScope(root.state, root.identity.domain, root.name, PeerRole.CHILD, region.name, region.identity.domain)
     detector = BundleForkDetector(scope, root.identity.incarnation)
 
-    read_on(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
+    continue_fork_search(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
     for run in runs_of(tree.zone):
-        read_on(detector.add_run(run), root.read)
+        continue_fork_search(detector.add_run(run), root.read)
     search = detector.compare()
-    found = read_on(search, root.read)
+    found = continue_fork_search(search, root.read)
     while isinstance(found, event_pb2.Run):
-        found = read_on(search, root.read, root.submit(partial(adopt, run=found, peer=region.name)))
+        found = continue_fork_search(search, root.read, root.submit(partial(adopt, run=found, peer=region.name)))
     root.submit(lambda p: truncate(p, found.local_truncations, region.name, found.adopted_offset))
 
-    assert version(root.state) == "new2"
+    assert winning_version(root.state) == "new2"
 
 
 def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     region, stream, end = tree.region, stream_of(tree.region), len(tree.region.commits)
     region.write_policy("region-a", "only at the zone")
     tree.zone.receive_from(region)
@@ -112,25 +112,25 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     region.go_on()
     held = stream_positions(tree.zone.state, lambda _: True)
 
-    _, above = connected(tree.zone, region)
+    _, above = connect_and_sync(tree.zone, region)
 
     assert above.comparison is None
 
     # Across an air gap, the manifest is enough.
     detector = BundleForkDetector(above.session.scope, region.identity.incarnation)
-    read_on(detector.start(held, ()), region.read)
-    read_on(detector.compare(), region.read)
+    continue_fork_search(detector.start(held, ()), region.read)
+    continue_fork_search(detector.compare(), region.read)
     assert detector.resend_after == {stream: 0}
 
     # The session has told the zone of the revocation, so the zone fetches the valid version.
-    below, _ = connected(tree.zone, region)
+    below, _ = connect_and_sync(tree.zone, region)
     assert below.comparison is not None
     assert list(below.comparison.local_truncations) == [stream]
 
 
 @pytest.mark.parametrize("has_seen_genuine", [False, True])
 def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_seen_genuine: bool) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
     region.go_on_after(region.identity.incarnation)
     theft = len(region.commits)
@@ -157,7 +157,7 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_
 
 
 def test_a_zone_does_not_apply_the_stream_of_a_sibling() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     tree.region.declare("sibling", tree.region.identity.domain)
     tree.region.write_policy("sibling", "stolen")
 
@@ -170,7 +170,7 @@ def test_a_zone_does_not_apply_the_stream_of_a_sibling() -> None:
 
 @pytest.mark.parametrize("case", ["revoked later", "replaced", "overwritten by the root"])
 def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
     zone.write_policy(ZONE, "old")
     region.receive_from(zone)
@@ -201,7 +201,7 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
 
 
 def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     zone, region, signer = tree.zone, tree.region, Ed25519Signer.generate()
     zone.write_policy(ZONE, "forged")
     events = runs_of(zone)[-1].events

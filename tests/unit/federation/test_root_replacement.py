@@ -26,7 +26,13 @@ from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootSuccession
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
+from tests.support.fakes.federation_fixture import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    continue_fork_search,
+    root_controller,
+)
 
 
 def copy_disk(root: MemoryController) -> MemoryController:
@@ -69,7 +75,7 @@ def read_version(controller: MemoryController, domain: str) -> str:
 @pytest.mark.parametrize("first_domain", ["", ROOT], ids=["in order", "positions last"])
 def test_replacement_voids_everything_since_the_backup(first_domain: str) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     root.write_policy("zone", "genuine")
     zone.write_policy("zone", "local", subject="policies/local")
     thief = copy_disk(root)
@@ -92,7 +98,7 @@ def test_replacement_voids_everything_since_the_backup(first_domain: str) -> Non
 
 def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     root.write_policy("zone", "genuine")
     thief = copy_disk(root)
     first = replace_keys(thief)
@@ -112,7 +118,7 @@ def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() 
 @pytest.mark.parametrize("invents_key", [False, True])
 def test_thief_cannot_occupy_the_new_generation_by_copying_its_genesis(invents_key: bool) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     thief = copy_disk(root)
     genesis = replace_keys(root)
     root.write_policy(ROOT, "genuine")
@@ -134,7 +140,7 @@ def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
     invents_key: bool, is_same_commit: bool
 ) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     write = root.write_policy(ROOT, "old")
     signer, offset = Ed25519Signer.generate() if invents_key else root.signer, len(root.commits)
     replace_keys(root)
@@ -152,7 +158,7 @@ def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
 
 def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     root = root_controller()
-    zone, stolen_key = controller_below(root, "zone-control", "zone"), root.signer
+    zone, stolen_key = child_controller(root, "zone-control", "zone"), root.signer
     replace_keys(root)
     write = root.write_policy(ROOT, "genuine")._replace(sequence=1)
     stream = StreamId(ROOT, write.origin, POLICY.lane)
@@ -160,9 +166,9 @@ def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 
     search = compare(root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False)
-    read_on(search, root.read)
-    assert isinstance(read_on(search, root.read, ForkFound(seals=[run.seal])), FindFork)
-    result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))
+    continue_fork_search(search, root.read)
+    assert isinstance(continue_fork_search(search, root.read, ForkFound(seals=[run.seal])), FindFork)
+    result = continue_fork_search(search, root.read, ForkFound(streams=[{"sequence": 0}]))
 
     assert result == ForkResult(peer_truncations={stream: 0})
 
@@ -194,7 +200,7 @@ def test_former_root_key_keeps_its_genesis_records_but_signs_no_others() -> None
 
 def test_root_key_rotation_after_the_backup_survives() -> None:
     root, new_root = root_controller(), Ed25519Signer.generate()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     restored = copy_disk(root)
     root.rotate_root(new_root)
     zone.receive_from(root)

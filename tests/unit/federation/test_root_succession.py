@@ -29,14 +29,20 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, genesis_of, root_controller
+from tests.support.fakes.federation_fixture import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    root_controller,
+    sign_test_genesis,
+)
 from tests.support.fakes.federation_store import MemoryStore
 
 VERIFIER = Ed25519Verifier()
 R0, R1, R2, R3 = (Ed25519Signer.generate() for _ in range(4))
-GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
+GENESIS = sign_test_genesis(R0, "global-control", Ed25519Signer.generate())
 NAMED = genesis_hash(GENESIS)
-OTHER_GENESIS = genesis_of(R0, "global-control", Ed25519Signer.generate())
+OTHER_GENESIS = sign_test_genesis(R0, "global-control", Ed25519Signer.generate())
 GLOBAL = StreamId(ROOT, Origin("global-control", "1"), Lane.CONTROL)
 
 
@@ -47,7 +53,7 @@ def chain_of(*roots: Ed25519Signer, genesis: facts_pb2.Genesis = GENESIS) -> lis
     return chain
 
 
-def changed(succession: signing_key_pb2.RootSuccession, **fields: object) -> signing_key_pb2.RootSuccession:
+def tampered_copy(succession: signing_key_pb2.RootSuccession, **fields: object) -> signing_key_pb2.RootSuccession:
     """A copy with other fields and the same signatures."""
     copy = signing_key_pb2.RootSuccession()
     copy.CopyFrom(succession)
@@ -56,7 +62,7 @@ def changed(succession: signing_key_pb2.RootSuccession, **fields: object) -> sig
     return copy
 
 
-def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
+def rejection_reason(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
     with pytest.raises(InvalidRootChain) as refused:
         check_chain(VERIFIER, chain)
     return refused.value.rejection
@@ -75,23 +81,25 @@ def test_chain_of_successively_signed_roots_is_valid() -> None:
 def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
     [good] = chain_of(R0, R1)
     thief = Ed25519Signer.generate()
-    assert refusal([changed(good, endorsement=b"")]) is RejectionReason.SIGNATURE_INVALID
-    assert refusal([changed(good, acceptance=b"")]) is RejectionReason.SIGNATURE_INVALID
-    swapped = changed(good, endorsement=good.acceptance, acceptance=good.endorsement)
-    assert refusal([swapped]) is RejectionReason.SIGNATURE_INVALID
+    assert rejection_reason([tampered_copy(good, endorsement=b"")]) is RejectionReason.SIGNATURE_INVALID
+    assert rejection_reason([tampered_copy(good, acceptance=b"")]) is RejectionReason.SIGNATURE_INVALID
+    swapped = tampered_copy(good, endorsement=good.acceptance, acceptance=good.endorsement)
+    assert rejection_reason([swapped]) is RejectionReason.SIGNATURE_INVALID
     said = b"".join(((1).to_bytes(4, "big"), good.old_public_key, good.new_public_key, good.genesis_hash))
-    check_chain(VERIFIER, [changed(good, endorsement=R0.sign(ENDORSEMENT_TAG + said))])
-    of_the_other_part = changed(good, endorsement=R0.sign(ACCEPTANCE_TAG + said))
-    assert refusal([of_the_other_part]) is RejectionReason.SIGNATURE_INVALID
-    by_another = changed(good, endorsement=thief.sign(ENDORSEMENT_TAG + said))
-    assert refusal([by_another]) is RejectionReason.SIGNATURE_INVALID
+    check_chain(VERIFIER, [tampered_copy(good, endorsement=R0.sign(ENDORSEMENT_TAG + said))])
+    of_the_other_part = tampered_copy(good, endorsement=R0.sign(ACCEPTANCE_TAG + said))
+    assert rejection_reason([of_the_other_part]) is RejectionReason.SIGNATURE_INVALID
+    by_another = tampered_copy(good, endorsement=thief.sign(ENDORSEMENT_TAG + said))
+    assert rejection_reason([by_another]) is RejectionReason.SIGNATURE_INVALID
 
 
 def test_succession_requires_possession_of_the_new_root_key() -> None:
     [good] = chain_of(R0, R1)
     [by_thief] = chain_of(R0, R2)
-    assert refusal([changed(by_thief, new_public_key=R1.public_key)]) is RejectionReason.SIGNATURE_INVALID
-    assert refusal([changed(good, new_public_key=R2.public_key)]) is RejectionReason.SIGNATURE_INVALID
+    assert (
+        rejection_reason([tampered_copy(by_thief, new_public_key=R1.public_key)]) is RejectionReason.SIGNATURE_INVALID
+    )
+    assert rejection_reason([tampered_copy(good, new_public_key=R2.public_key)]) is RejectionReason.SIGNATURE_INVALID
 
 
 def test_invalid_key_hash_or_number_is_malformed() -> None:
@@ -102,33 +110,33 @@ def test_invalid_key_hash_or_number_is_malformed() -> None:
         {"new_public_key": R1.public_key[:-1]},
         {"genesis_hash": NAMED + b"\0"},
     ):
-        assert refusal([changed(good, **fields)]) is RejectionReason.MALFORMED
+        assert rejection_reason([tampered_copy(good, **fields)]) is RejectionReason.MALFORMED
 
 
 def test_gaps_duplicates_and_reordering_are_rejected() -> None:
     one, two, three = chain_of(R0, R1, R2, R3)
-    assert refusal([two]) is RejectionReason.OUT_OF_ORDER
-    assert refusal([one, three]) is RejectionReason.OUT_OF_ORDER
-    assert refusal([one, one]) is RejectionReason.OUT_OF_ORDER
-    assert refusal([one, two, one]) is RejectionReason.OUT_OF_ORDER
+    assert rejection_reason([two]) is RejectionReason.OUT_OF_ORDER
+    assert rejection_reason([one, three]) is RejectionReason.OUT_OF_ORDER
+    assert rejection_reason([one, one]) is RejectionReason.OUT_OF_ORDER
+    assert rejection_reason([one, two, one]) is RejectionReason.OUT_OF_ORDER
 
 
 def test_second_successor_of_a_root_is_rejected() -> None:
     one, two = chain_of(R0, R1, R2)
     rival = sign_succession([one, two], NAMED, R0, R3)
-    assert refusal([one, two, rival]) is RejectionReason.FORKED
+    assert rejection_reason([one, two, rival]) is RejectionReason.FORKED
 
 
 def test_former_root_cannot_be_reused() -> None:
     there = chain_of(R0, R1)
-    assert refusal([*there, sign_succession(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
-    assert refusal([sign_succession([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
+    assert rejection_reason([*there, sign_succession(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
+    assert rejection_reason([sign_succession([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
 
 
 def test_all_successions_must_reference_the_same_genesis() -> None:
     there = chain_of(R0, R1)
     last = sign_succession(there, genesis_hash(OTHER_GENESIS), R1, R2)
-    assert refusal([*there, last]) is RejectionReason.OTHER_GENESIS
+    assert rejection_reason([*there, last]) is RejectionReason.OTHER_GENESIS
 
 
 def test_chain_length_is_limited() -> None:
@@ -140,7 +148,7 @@ def test_chain_length_is_limited() -> None:
         old = new
     check_chain(VERIFIER, chain)
     one_more = sign_succession(chain, NAMED, old, R1)
-    assert refusal([*chain, one_more]) is RejectionReason.TOO_MANY
+    assert rejection_reason([*chain, one_more]) is RejectionReason.TOO_MANY
     roots = RootChain(VERIFIER, R0.public_key, chain)
     assert roots.rejection_reason(one_more) is RejectionReason.TOO_MANY
 
@@ -176,7 +184,7 @@ def test_every_root_in_a_chain_endorses_only_its_genesis() -> None:
         roots = RootChain(VERIFIER, root.public_key, chain)
         assert roots.is_genesis_valid(GENESIS)
         assert not roots.is_genesis_valid(OTHER_GENESIS), "the old root signed it, and is followed"
-        assert not roots.is_genesis_valid(genesis_of(root, "global-control", Ed25519Signer.generate()))
+        assert not roots.is_genesis_valid(sign_test_genesis(root, "global-control", Ed25519Signer.generate()))
     assert RootChain(VERIFIER, R0.public_key).is_genesis_valid(GENESIS)
     assert not RootChain(VERIFIER, R1.public_key).is_genesis_valid(GENESIS)
 
@@ -191,7 +199,7 @@ def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
     """The hash leaves out who signed: the chain says who must have."""
     again = facts_pb2.Genesis()
     again.CopyFrom(GENESIS)
-    again.signature = genesis_of(R3, "global-control", Ed25519Signer.generate()).signature
+    again.signature = sign_test_genesis(R3, "global-control", Ed25519Signer.generate()).signature
     assert genesis_hash(again) == NAMED
     assert not RootChain(VERIFIER, R1.public_key, chain_of(R0, R1)).is_genesis_valid(again)
 
@@ -207,7 +215,7 @@ def test_known_succession_is_accepted_again_but_a_fork_is_rejected() -> None:
     assert roots.current == R1.public_key
     assert roots.add(sign_succession([], NAMED, R0, R3)) is RejectionReason.FORKED
     assert roots.add(sign_succession([one], NAMED, R0, R3)) is RejectionReason.FORKED
-    assert roots.add(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
+    assert roots.add(tampered_copy(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
     assert roots.add(two) is None
     assert roots.current == R2.public_key
 
@@ -256,7 +264,7 @@ def successor(root: MemoryController, old: Ed25519Signer, new: Ed25519Signer) ->
 
 def test_succession_replicates_to_all_controllers() -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     new = Ed25519Signer.generate()
     root.state_succession(successor(root, root.root_signer, new))
     zone.receive_from(root)
@@ -301,18 +309,18 @@ def test_root_controller_continues_under_the_new_root() -> None:
 @pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))
 def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wrong: RejectionReason) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     new, rival = Ed25519Signer.generate(), Ed25519Signer.generate()
     good = successor(root, root.root_signer, new)
     named = root.state.keys.roots.genesis_hash
     bad = {
-        RejectionReason.MALFORMED: changed(good, genesis_hash=b""),
-        RejectionReason.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
+        RejectionReason.MALFORMED: tampered_copy(good, genesis_hash=b""),
+        RejectionReason.SIGNATURE_INVALID: tampered_copy(good, new_public_key=rival.public_key),
         RejectionReason.OUT_OF_ORDER: sign_succession([good], named, new, rival),
         RejectionReason.FORKED: sign_succession([], named, root.root_signer, rival),
         RejectionReason.ROOT_RETURNS: sign_succession([], named, root.root_signer, root.root_signer),
         RejectionReason.OTHER_GENESIS: sign_succession([], NAMED, root.root_signer, new),
-        RejectionReason.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
+        RejectionReason.TOO_MANY: tampered_copy(good, number=MAX_SUCCESSIONS + 1),
     }[wrong]
     if wrong is RejectionReason.FORKED:
         root.state_succession(good)
@@ -330,7 +338,7 @@ def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wron
 
 def test_succession_can_be_published_only_in_the_root_domain() -> None:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
+    region = child_controller(root, "region-control", "region")
     good = successor(root, root.root_signer, Ed25519Signer.generate())
     region.state_succession(good, "region")
     root.receive_from(region)

@@ -10,19 +10,27 @@ from federation.events.identifiers import Key
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
-from tests.support.fakes.federation_store import contents
-from tests.unit.federation.sealed_tree import ZONE, Tree, decide, held_by_old_key, runs_of, stream_of, taken
+from tests.support.fakes.federation_store import state_contents
+from tests.unit.federation.sealed_tree import (
+    ZONE,
+    CompromisedTree,
+    held_by_old_key,
+    receive_batch,
+    runs_of,
+    stream_of,
+    write_batch_decision,
+)
 
 DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
 
-def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree) -> None:
+def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: CompromisedTree) -> None:
     run = held_by_old_key(tree)
     observer = tree.observer()
     observer.receive_from(tree.root)
     observer.receive(tree.region.name, run)
 
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT)
+    write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT)
     observer.receive_from(tree.region)
     observer.receive_from(tree.zone)
 
@@ -31,18 +39,18 @@ def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree)
         assert winner is not None
         assert winner.body().components["app"].target_version == "late"
         assert not state.blocked
-    assert contents(observer.replayed()) == contents(observer.state)
+    assert state_contents(observer.replayed()) == state_contents(observer.state)
 
 
-def test_discarded_run_has_no_effect_and_does_not_block_later_runs(tree: Tree) -> None:
+def test_discarded_run_has_no_effect_and_does_not_block_later_runs(tree: CompromisedTree) -> None:
     run = held_by_old_key(tree)
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
+    write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
     held = tree.region.state.streams[stream_from_message(run.stream)]
     assert (held.applied, held.skipped, len(held.waiting)) == (1, [(1, 1)], 0)
     assert tree.region.state.winner(DESIRED) is None
 
 
-def test_late_discard_undoes_applied_events(tree: Tree) -> None:
+def test_late_discard_undoes_applied_events(tree: CompromisedTree) -> None:
     run = held_by_old_key(tree)
     observer = tree.observer()
     for run_before in runs_of(tree.root, tree.region):
@@ -50,45 +58,47 @@ def test_late_discard_undoes_applied_events(tree: Tree) -> None:
     observer.receive(tree.region.name, run)
     assert observer.state.winner(DESIRED) is not None
 
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
+    write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
     observer.receive_from(tree.region)
 
     assert observer.state.winner(DESIRED) is None
-    assert contents(observer.replayed()) == contents(observer.state)
+    assert state_contents(observer.replayed()) == state_contents(observer.state)
 
 
 @pytest.mark.parametrize("changes", [{"chain_hash": b"another"}, {"first_sequence": 2, "last_sequence": 2}])
-def test_decision_about_different_events_has_no_effect(tree: Tree, changes: dict[str, object]) -> None:
+def test_decision_about_different_events_has_no_effect(tree: CompromisedTree, changes: dict[str, object]) -> None:
     run = held_by_old_key(tree)
-    decide(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
+    write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
     held = tree.region.state.streams[stream_from_message(run.stream)]
     assert (held.applied, held.quarantine_reason) == (0, "KEY_SUPERSEDED")
 
 
-def test_decision_from_downstream_is_rejected(tree: Tree) -> None:
+def test_decision_from_downstream_is_rejected(tree: CompromisedTree) -> None:
     run = held_by_old_key(tree)
-    decide(tree.zone, run, controller_pb2.BATCH_DECISION_ACCEPT)
+    write_batch_decision(tree.zone, run, controller_pb2.BATCH_DECISION_ACCEPT)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream_of(tree.zone)].quarantine_reason == "SELF_GRANT"
     assert tree.region.state.winner(DESIRED) is None
 
 
-def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
+def test_rejected_runs_are_listed_until_discarded(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "v1")
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()
     forged.CopyFrom(run)
     forged.seal.signature = bytes(64)
-    assert taken(tree.region, forged) is Receipt.QUARANTINED
+    assert receive_batch(tree.region, forged) is Receipt.QUARANTINED
     assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 1
 
-    decide(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)
+    write_batch_decision(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)
 
     assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 0
 
 
 @pytest.mark.parametrize("later", [0, 2])
-def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(tree: Tree, later: int) -> None:
+def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(
+    tree: CompromisedTree, later: int
+) -> None:
     tree.zone.write_policy(ZONE, "v1")
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()
@@ -99,8 +109,8 @@ def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequen
     tree.region.receive_from(tree.zone)
     before, applied = tree.region.state, tree.region.state.streams[stream_of(tree.zone)].applied
 
-    decide(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)
+    write_batch_decision(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)
 
     assert tree.region.state.streams[stream_of(tree.zone)].applied == applied
     assert (tree.region.state is before) == (later == 0)
-    assert contents(tree.region.replayed()) == contents(tree.region.state)
+    assert state_contents(tree.region.replayed()) == state_contents(tree.region.state)

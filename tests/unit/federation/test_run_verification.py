@@ -10,7 +10,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def new_run(region: MemoryController, version: str = "v1") -> event_pb2.Run:
@@ -28,7 +28,7 @@ def new_run(region: MemoryController, version: str = "v1") -> event_pb2.Run:
     return region.commits[-1].runs[-1]
 
 
-def found(receiver: MemoryController, run: event_pb2.Run, follows: bytes | None = None) -> RunVerification:
+def verify_at_receiver(receiver: MemoryController, run: event_pb2.Run, follows: bytes | None = None) -> RunVerification:
     stream = stream_from_message(run.stream)
     start = chain_start(stream) if follows is None else follows
     return verify_run(stream, run, start, receiver.state.keys, receiver.state.decoder)
@@ -38,7 +38,7 @@ def receipt(receiver: MemoryController, run: event_pb2.Run, findings: RunVerific
     return receiver.submit(lambda proposal: proposal.receive("a peer", run, findings))
 
 
-def changed(run: event_pb2.Run) -> event_pb2.Run:
+def with_invalid_signature(run: event_pb2.Run) -> event_pb2.Run:
     other = event_pb2.Run()
     other.CopyFrom(run)
     other.seal.signature = bytes(64)
@@ -46,7 +46,7 @@ def changed(run: event_pb2.Run) -> event_pb2.Run:
 
 
 def test_valid_run_is_verified_and_decoded(root: MemoryController, region: MemoryController) -> None:
-    findings = found(root, new_run(region))
+    findings = verify_at_receiver(root, new_run(region))
     assert findings.is_chain_valid
     assert findings.is_seal_valid
     assert findings.writes is not None
@@ -54,14 +54,14 @@ def test_valid_run_is_verified_and_decoded(root: MemoryController, region: Memor
 
 
 def test_run_that_does_not_extend_the_chain_is_not_decoded(root: MemoryController, region: MemoryController) -> None:
-    findings = found(root, new_run(region), follows=bytes(32))
+    findings = verify_at_receiver(root, new_run(region), follows=bytes(32))
     assert not findings.is_chain_valid
     assert findings.writes is None
 
 
 def test_invalid_seal_is_detected(root: MemoryController, region: MemoryController) -> None:
-    bad = changed(new_run(region))
-    findings = found(root, bad)
+    bad = with_invalid_signature(new_run(region))
+    findings = verify_at_receiver(root, bad)
     assert findings.is_chain_valid
     assert not findings.is_seal_valid
     assert receipt(root, bad, findings) is Receipt.QUARANTINED
@@ -77,7 +77,7 @@ def test_malformed_event_is_detected(root: MemoryController, region: MemoryContr
         events=events,
         seal=seal(region.signer, stream, 1, extend_chain(chain_start(stream), events)),
     )
-    findings = found(root, run)
+    findings = verify_at_receiver(root, run)
     assert findings.is_seal_valid
     assert findings.writes is None
     assert receipt(root, run, findings) is Receipt.QUARANTINED
@@ -85,7 +85,7 @@ def test_malformed_event_is_detected(root: MemoryController, region: MemoryContr
 
 def test_result_for_the_current_chain_is_reused(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
-    findings = found(root, run)
+    findings = verify_at_receiver(root, run)
     proposal = Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms)
     assert proposal.receive("a peer", run, findings) is Receipt.ACCEPTED
     built = proposal.build(bytes(16), "r1", 1)
@@ -97,25 +97,25 @@ def test_run_can_be_verified_before_its_predecessor_is_committed(
     root: MemoryController, region: MemoryController
 ) -> None:
     first, second = new_run(region, "v1"), new_run(region, "v2")
-    early = found(root, second, follows=first.seal.chain_hash)
-    assert receipt(root, first, found(root, first)) is Receipt.ACCEPTED
+    early = verify_at_receiver(root, second, follows=first.seal.chain_hash)
+    assert receipt(root, first, verify_at_receiver(root, first)) is Receipt.ACCEPTED
     assert receipt(root, second, early) is Receipt.ACCEPTED
 
 
 def test_result_for_a_different_chain_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
-    assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.ACCEPTED
+    assert receipt(root, run, verify_at_receiver(root, run, follows=bytes(32))) is Receipt.ACCEPTED
 
 
 def test_result_for_a_different_run_is_ignored(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
-    assert receipt(root, changed(run), found(root, run)) is Receipt.QUARANTINED
+    assert receipt(root, with_invalid_signature(run), verify_at_receiver(root, run)) is Receipt.QUARANTINED
 
 
 def test_key_that_arrives_after_verification_is_used(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     other = MemoryController("region-b-control", "region-b", root.root_signer)
-    findings = found(other, run)
+    findings = verify_at_receiver(other, run)
     assert findings.is_chain_valid
     assert not findings.is_seal_valid
     other.receive_from(root)

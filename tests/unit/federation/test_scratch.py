@@ -9,7 +9,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.scratch import ScratchState
 from federation.state.state import FederationState
-from tests.support.fakes.federation_fixture import ROOT, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, child_controller, root_controller
 
 
 def describe(state: FederationState) -> object:
@@ -46,11 +46,11 @@ def dump(value: object) -> object:
 
 def test_commits_change_only_the_scratch_state() -> None:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
+    region = child_controller(root, "region-control", "region")
     region.write_policy("region", "local")
     root.write_policy("region", "concurrent")
     root.write_policy("region", "new", subject="policies/p2")
-    controller_below(root, "other-control", "other")
+    child_controller(root, "other-control", "other")
     root.change_key()
     root.expel("other-control")
     base, first_offset = region.replayed(), len(region.commits)

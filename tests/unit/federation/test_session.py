@@ -13,8 +13,14 @@ from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncT
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import (
+    connect_and_sync,
+    exchange_frames,
+    open_session,
+    policy_versions,
+    write_node,
+)
 
 
 def audit(controller: MemoryController, domain: str) -> None:
@@ -60,45 +66,45 @@ def test_new_child_learns_its_tree_position_and_both_sides_sync(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     assert (below.session.phase, above.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
     assert (below.live, above.live) == (1, 1)
     assert region.state.authority.get_path("region-a") == (ROOT, "region-a")
-    assert versions(root, "region-a") == {"v1"}
+    assert policy_versions(root, "region-a") == {"v1"}
     assert below.session.is_in_sync
     assert above.session.is_in_sync
     assert (below.session.peer_in_sync, above.session.peer_in_sync) == (True, True)
 
 
 def test_opening_frames_are_sent_in_order(root: MemoryController, region: MemoryController) -> None:
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     for side in (below, above):
         assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
 
 
 def test_new_commits_are_streamed_in_both_directions(root: MemoryController, region: MemoryController) -> None:
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
     region.write_policy("region-a", "up")
     below.wake()
     root.write_policy(ROOT, "down")
     above.wake()
-    exchange(below, above)
-    assert versions(root, "region-a") == {"up"}
-    assert versions(region, ROOT) == {"down"}
+    exchange_frames(below, above)
+    assert policy_versions(root, "region-a") == {"up"}
+    assert policy_versions(region, ROOT) == {"down"}
     assert Receipt.GAP not in below.receipts + above.receipts
 
 
 def test_both_sides_of_a_partition_converge_with_siblings_kept(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     region.write_policy("region-a", "of the region")
     root.write_policy("region-a", "of the root", unconfirmed=True)
 
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
 
-    assert versions(root, "region-a") == versions(region, "region-a")
-    assert versions(root, "region-a") == {"of the region", "of the root"}
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
+    assert policy_versions(root, "region-a") == {"of the region", "of the root"}
     assert root.state.conflicts.unrecorded.keys() == region.state.conflicts.unrecorded.keys()
     assert below.session.is_in_sync
     assert above.session.is_in_sync
@@ -106,27 +112,27 @@ def test_both_sides_of_a_partition_converge_with_siblings_kept(
 
 def test_new_session_resends_nothing(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    connected(region, root)
-    below, above = connected(region, root)
+    connect_and_sync(region, root)
+    below, above = connect_and_sync(region, root)
     assert below.runs_sent() == above.runs_sent() == []
     assert below.session.is_in_sync
 
 
 def test_domains_in_sync_exchange_only_digests(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     write_node(root, ROOT)
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
     [positions] = [f.have_positions for f in below.sent if f.HasField("have_positions")]
     assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
 def test_session_resumes_after_an_interruption(root: MemoryController, region: MemoryController) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(30):
         write_node(region, "region-a", size=60_000)
         region.write_policy("region-a", f"v{number}")
-    cut, above = opened(region, root)
+    cut, above = open_session(region, root)
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     while cut.outgoing or above.outgoing:
         if root.state.received(stream) > 0:
@@ -137,7 +143,7 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     reached = root.state.received(stream)
     assert 0 < reached < 30
 
-    below, above = connected(region, root)
+    below, above = connect_and_sync(region, root)
 
     first = min(
         run.first_sequence for run in below.runs_sent() if run.seal.sequence > reached and len(run.events[0]) > 50_000
@@ -148,12 +154,12 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
 
 
 def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
-    connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
+    connect_and_sync(region, root)
     zone.write_policy("edge-a1", "v1")
-    connected(zone, region)
-    connected(region, root)
+    connect_and_sync(zone, region)
+    connect_and_sync(region, root)
     [sent] = [r for c in zone.commits for r in c.runs if r.stream.controller == zone.name]
     [held] = [r for c in root.commits for r in c.runs if r.stream.controller == zone.name]
     assert held == sent
@@ -163,8 +169,8 @@ def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) 
 
 
 def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    other = controller_below(root, "region-b-control", "region-b")
+    region = child_controller(root, "region-a-control", "region-a")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "not for region-a")
     root.receive_from(other)
     root.write_policy(ROOT, "for all")
@@ -172,10 +178,10 @@ def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root
     audit(root, "region-a")
     audit(region, "region-a")
 
-    connected(region, root)
+    connect_and_sync(region, root)
 
-    assert versions(region, ROOT) == {"for all"}
-    assert versions(region, "region-b") == set()
+    assert policy_versions(region, ROOT) == {"for all"}
+    assert policy_versions(region, "region-b") == set()
     assert {s.lane for s in region.state.streams if s.origin.controller == root.name} == {Lane.CONTROL}
     audits = {(s.domain, s.origin.controller) for s in root.state.streams if s.lane is Lane.AUDIT}
     assert audits == {(ROOT, root.name), ("region-a", root.name), ("region-a", region.name)}
@@ -191,31 +197,31 @@ def test_a_child_cannot_ask_for_the_events_of_a_sibling(
         return hello
 
     monkeypatch.setattr("federation.sync.session.build_hello", asking)
-    region = controller_below(root, "region-a-control", "region-a")
-    other = controller_below(root, "region-b-control", "region-b")
+    region = child_controller(root, "region-a-control", "region-a")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")
     root.receive_from(other)
-    connected(region, root)
-    assert versions(region, "region-b") == set()
+    connect_and_sync(region, root)
+    assert policy_versions(region, "region-b") == set()
 
 
 def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     below.wake()
     zone.write_policy("edge-a1", "v1")
     region.receive_from(zone)
     below.wake()
-    exchange(below, above)
-    assert versions(root, "edge-a1") == {"v1"}
+    exchange_frames(below, above)
+    assert policy_versions(root, "edge-a1") == {"v1"}
     assert Receipt.GAP not in above.receipts
     assert above.closed is None
 
 
 def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = connect_and_sync(region, root)
     region.write_policy("global", "intruding")
     runs = sync_pb2.Runs(runs=region.commits[-1].runs[:1])
 

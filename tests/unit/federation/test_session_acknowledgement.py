@@ -8,8 +8,8 @@ from federation.sync.credit import MAX_CREDIT_BYTES
 from federation.sync.handshake import CREDIT_BYTES, VERSIONS
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import observation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, open_session
 
 
 def write_large_policy(region: MemoryController) -> None:
@@ -18,13 +18,13 @@ def write_large_policy(region: MemoryController) -> None:
 
 
 def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     above.holds_ingests = True
     for _ in range(40):
         write_large_policy(region)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
 
     in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
     assert CREDIT_BYTES <= in_flight < CREDIT_BYTES + 256 * 1024
@@ -33,28 +33,28 @@ def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
     above.holds_ingests = False
     for effect in above.held:
         above.ingest(effect)
-    exchange(below, above)
+    exchange_frames(below, above)
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 40
     assert below.session.is_in_sync
 
 
 def test_peer_that_exceeds_its_credit_is_disconnected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     above.holds_ingests = True
     below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Nobody gave it that.
     for _ in range(40):
         write_large_policy(region)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
     assert "credit" in above.closed.message
 
 
 def test_excessive_credit_is_capped(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, _ = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, _ = connect_and_sync(region, root)
     below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 62)))
     for _ in range(200):
         write_large_policy(region)
@@ -64,18 +64,18 @@ def test_excessive_credit_is_capped(root: MemoryController) -> None:
 
 
 def test_events_are_acknowledged_only_once_they_are_durable(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     above.holds_ingests = True
     region.write_policy("region-a", "v1")
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert below.session.acked.get(stream, 0) == 0
     assert below.session.debt(region.now_ms).events == 1
 
     above.ingest(above.held[0])
-    exchange(below, above)
+    exchange_frames(below, above)
 
     assert below.session.acked[stream] == 1
     assert below.acknowledged[-1].domain == ROOT
@@ -84,19 +84,19 @@ def test_events_are_acknowledged_only_once_they_are_durable(root: MemoryControll
 
 
 def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
-    connected(region, root)
-    below, _ = connected(region, root)
+    connect_and_sync(region, root)
+    below, _ = connect_and_sync(region, root)
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
     assert below.acknowledged[0].domain == ROOT
     assert below.acknowledged[0].positions[stream] == 1
 
 
 def test_position_beyond_the_last_write_acknowledges_nothing(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
-    below, above = opened(region, root)
+    below, above = open_session(region, root)
     below.outgoing.clear()
     hello = sync_pb2.Hello(versions=VERSIONS, controller=root.name, domain=ROOT, credit_bytes=1000)
     below.take(sync_pb2.Frame(hello=hello))
@@ -116,14 +116,14 @@ def write_inventory(controller: MemoryController, domain: str, digest: str) -> S
 
 
 def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root, parent_settings={"stores_blobs": True})
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
     above.carry_out(above.session.on_blobs_checked(root.now_ms))
     stream = write_inventory(region, "region-a", "first")
     write_inventory(region, "region-a", "second")
     above.session.delay_ack(stream, 2, ["second"])
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert root.state.received(stream) == 2
     assert below.session.acked[stream] == 1
     assert not below.session.is_in_sync
@@ -131,39 +131,39 @@ def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(roo
     assert returned == sum(len(e) for run in below.runs_sent() for e in run.events)
 
     above.carry_out(above.session.on_chunk_resolved("second", root.now_ms))
-    exchange(below, above)
+    exchange_frames(below, above)
     assert below.session.acked[stream] == 2
     assert below.session.is_in_sync
 
 
 def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     stream = write_inventory(region, "region-a", "first")
-    connected(region, root)
-    below, above = connected(region, root, parent_settings={"stores_blobs": True})
+    connect_and_sync(region, root)
+    below, above = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
     assert stream not in below.session.acked
     assert all(stream not in each.positions for each in below.acknowledged)
     assert not below.runs_sent()
     above.session.delay_ack(stream, 1, ["first"])
     above.carry_out(above.session.on_blobs_checked(root.now_ms))
-    exchange(below, above)
+    exchange_frames(below, above)
     assert below.session.acked.get(stream, 0) == 0
     above.carry_out(above.session.on_chunk_resolved("first", root.now_ms))
-    exchange(below, above)
+    exchange_frames(below, above)
     assert below.session.acked[stream] == 1
     assert below.session.is_in_sync
 
 
 def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
-    below, above = connected(zone, region)
+    below, above = connect_and_sync(zone, region)
     own = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     regions = StreamId("region-a", root.identity.origin, Lane.CONTROL)
 
     above.carry_out(above.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
-    exchange(below, above)
+    exchange_frames(below, above)
 
     assert below.acknowledged[-1].domain == ROOT
     assert below.acknowledged[-1].positions == {own: 1}
@@ -171,8 +171,8 @@ def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(root: 
 
 
 def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = connect_and_sync(region, root)
     above.sent.clear()
     many = {
         StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1 for n in range(1, 2502)
@@ -184,7 +184,7 @@ def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None
 def test_acknowledgement_of_an_unnamed_stream_ends_the_session(
     root: MemoryController, region: MemoryController
 ) -> None:
-    below, _ = connected(region, root)
+    below, _ = connect_and_sync(region, root)
     ack = sync_pb2.Ack(durable_at=ROOT, streams=[sync_pb2.StreamAck(sequence=1)])
     below.take(sync_pb2.Frame(ack=ack))
     assert below.closed is not None

@@ -6,14 +6,14 @@ import pytest
 
 from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import Side, connected, exchange, opened
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import SessionEnd, connect_and_sync, exchange_frames, open_session
 
 
 def test_unconfigured_peer_is_rejected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = opened(region, root, parent_settings={"peers": {"someone-else": ""}})
-    exchange(below, above)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = open_session(region, root, parent_settings={"peers": {"someone-else": ""}})
+    exchange_frames(below, above)
     for side in (below, above):
         assert side.closed is not None
         assert side.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
@@ -21,23 +21,23 @@ def test_unconfigured_peer_is_rejected(root: MemoryController) -> None:
 
 
 def test_peer_from_the_wrong_domain_is_rejected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = opened(region, root, parent_settings={"peers": {region.name: "region-b"}})
-    exchange(below, above)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = open_session(region, root, parent_settings={"peers": {region.name: "region-b"}})
+    exchange_frames(below, above)
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
 
 
 def test_peer_without_a_common_version_is_rejected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = opened(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = open_session(region, root)
     hello = sync_pb2.Hello(versions=[99], controller=region.name, domain="region-a")
     above.take(sync_pb2.Frame(hello=hello))
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_VERSION
 
 
-class Crowded:
+class AtCapacity:
     """Admits nobody now."""
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
@@ -47,9 +47,9 @@ class Crowded:
 
 
 def test_excess_replays_are_rejected_with_a_retry_delay(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = opened(region, root, parent_settings={"replay_limit": Crowded()})
-    exchange(below, above)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = open_session(region, root, parent_settings={"replay_limit": AtCapacity()})
+    exchange_frames(below, above)
     assert below.closed is not None
     assert below.closed.reason == sync_pb2.GOODBYE_REASON_BUSY
     assert below.closed.retry_after_ms == 1234
@@ -71,19 +71,19 @@ FRAMES = {
 
 @pytest.mark.parametrize("kind", sorted(set(FRAMES) - {"hello"}))
 def test_first_frame_must_be_a_handshake(root: MemoryController, kind: str) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = opened(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = open_session(region, root)
     assert_out_of_place(above, kind)
 
 
 @pytest.mark.parametrize("kind", ["hello", "have_digests", "have_positions", "none"])
 def test_opening_frames_are_rejected_later_in_the_session(root: MemoryController, kind: str) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = connect_and_sync(region, root)
     assert_out_of_place(above, kind)
 
 
-def assert_out_of_place(side: Side, kind: str) -> None:
+def assert_out_of_place(side: SessionEnd, kind: str) -> None:
     side.take(FRAMES[kind])
     assert side.closed is not None
     assert side.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
@@ -92,8 +92,8 @@ def assert_out_of_place(side: Side, kind: str) -> None:
 
 
 def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = connect_and_sync(region, root)
     runs = sync_pb2.Runs(runs=[event_pb2.Run()])
     above.take(sync_pb2.Frame(runs=runs))
     assert above.closed is not None
@@ -101,8 +101,8 @@ def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
 
 
 def test_forwards_and_chunks_are_passed_to_the_driver(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, above = connect_and_sync(region, root)
     frames = [FRAMES["forward"], FRAMES["want_chunks"]]
     for frame in frames:
         above.take(frame)
@@ -111,20 +111,20 @@ def test_forwards_and_chunks_are_passed_to_the_driver(root: MemoryController) ->
 
 
 def test_goodbye_ends_the_session_with_the_peers_reason(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     below.carry_out(below.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
-    exchange(below, above)
+    exchange_frames(below, above)
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_SHUTDOWN
     assert "going down" in above.closed.message
 
 
 def test_closed_session_does_nothing_more(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     below.carry_out(below.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
-    exchange(below, above)
+    exchange_frames(below, above)
     session, now = below.session, region.now_ms
     region.write_policy("region-a", "v1")
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)

@@ -8,38 +8,38 @@ from federation.events.clock import ms_to_hlc
 from federation.sync.phases import SyncPhase
 from federation.sync.settings import HEARTBEAT_MS
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened, versions
+from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, open_session, policy_versions
 
 
 def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     levels = [below.session.is_in_sync]
     region.write_policy("region-a", "v1")
     levels.append(below.session.is_in_sync)
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     levels.append(below.session.is_in_sync)
     assert levels == [True, False, True]
     assert above.session.peer_in_sync
 
 
 def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     assert above.session.peer_in_sync
     above.holds_ingests = True
     region.write_policy("region-a", "v1")
     below.wake()
-    exchange(below, above)
+    exchange_frames(below, above)
     assert not above.session.peer_in_sync
 
 
 def test_one_shot_session_closes_once_both_sides_are_in_sync(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    below, above = connected(region, root, keep_open=False)
-    assert versions(root, "region-a") == {"v1"}
+    below, above = connect_and_sync(region, root, keep_open=False)
+    assert policy_versions(root, "region-a") == {"v1"}
     for side in (below, above):
         assert side.closed is not None
         assert side.closed.reason == sync_pb2.GOODBYE_REASON_IN_SYNC
@@ -48,8 +48,8 @@ def test_one_shot_session_closes_once_both_sides_are_in_sync(root: MemoryControl
 
 
 def test_heartbeat_is_sent_when_idle_and_measures_clock_skew(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, above = connect_and_sync(region, root)
     below.sent.clear()
     region.now_ms += HEARTBEAT_MS - 1
     below.tick()
@@ -57,15 +57,15 @@ def test_heartbeat_is_sent_when_idle_and_measures_clock_skew(root: MemoryControl
     region.now_ms += 1
     below.tick()
     assert below.kinds_sent() == ["heartbeat"]
-    exchange(below, above)
+    exchange_frames(below, above)
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, root.now_ms) == region.now_ms
     assert above.session.heartbeats.peer_clock_ms(root.now_ms + 7, root.now_ms + 7) == region.now_ms + 7
 
 
 def test_backward_jump_of_the_peer_clock_is_detected_immediately(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     true_ms, region.now_ms = region.now_ms, region.now_ms + 86_400_000
-    _, above = connected(region, root)
+    _, above = connect_and_sync(region, root)
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms + 86_400_000
     heartbeat = sync_pb2.Heartbeat(clock=ms_to_hlc(true_ms), pong_ms=root.now_ms)
     above.take(sync_pb2.Frame(heartbeat=heartbeat))
@@ -73,8 +73,8 @@ def test_backward_jump_of_the_peer_clock_is_detected_immediately(root: MemoryCon
 
 
 def test_heartbeat_interval_follows_the_strategy(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, _ = connected(region, root, heartbeat_ms=100)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, _ = connect_and_sync(region, root, heartbeat_ms=100)
     below.sent.clear()
     for _ in range(5):
         region.now_ms += 100
@@ -85,8 +85,8 @@ def test_heartbeat_interval_follows_the_strategy(root: MemoryController) -> None
 
 @pytest.mark.parametrize("stage", ["handshake", "syncing"])
 def test_silent_peer_is_disconnected(root: MemoryController, stage: str) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, _ = opened(region, root) if stage == "handshake" else connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    below, _ = open_session(region, root) if stage == "handshake" else connect_and_sync(region, root)
     region.now_ms += 3 * HEARTBEAT_MS
     below.tick()
     assert below.closed is not None

@@ -16,8 +16,8 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2
 from tests.support.fakes.federation_fixture import MemoryController
-from tests.unit.federation.session_wire import versions
-from tests.unit.federation.slow_line import SlowLine
+from tests.unit.federation.session_wire import policy_versions
+from tests.unit.federation.slow_line import SlowLink
 
 THIN, FAR, FAST = (32, 600), (256, 5000), (100_000, 0)
 SLOW = pytest.mark.parametrize("path", [THIN, FAR], ids=["thin", "far"])
@@ -38,8 +38,8 @@ def write_noise(writer: MemoryController, commits: int, events: int, event_bytes
     return Key(domain, f"nodes/n{commits - 1}-{events - 1}", NODE_SPEC)
 
 
-def linked(child: MemoryController, parent: MemoryController, path: tuple[int, int]) -> SlowLine:
-    line = SlowLine(child, parent, *path)
+def connect_slow_link(child: MemoryController, parent: MemoryController, path: tuple[int, int]) -> SlowLink:
+    line = SlowLink(child, parent, *path)
     line.run_until(lambda: line.below.session.is_in_sync and line.above.session.is_in_sync, 60)
     return line
 
@@ -62,7 +62,7 @@ def test_backlog_arrives_despite_disconnects_with_little_retransmission(
 ) -> None:
     writer, reader = (region, root) if is_up else (root, region)
     last = write_noise(writer, commits, events, 2000)
-    line = SlowLine(region, root, *path)
+    line = SlowLink(region, root, *path)
     line.run_until(lambda: reader.state.winner(last), 600, cut_s)
     assert line.sessions > 2
     assert commits * events * 2000 / line.carried_bytes >= 0.7
@@ -72,7 +72,7 @@ def test_backlog_arrives_despite_disconnects_with_little_retransmission(
 def test_bidirectional_backlog_saturates_the_link_in_one_session(
     root: MemoryController, region: MemoryController, path: tuple[int, int]
 ) -> None:
-    line = linked(region, root, path)
+    line = connect_slow_link(region, root, path)
     commits = path[0] * 6
     up, down = (write_noise(each, commits, 1, 2000) for each in (region, root))
     line.below.wake()
@@ -86,13 +86,13 @@ def test_bidirectional_backlog_saturates_the_link_in_one_session(
 def test_a_control_event_overtakes_a_backlog_in_the_middle_of_a_commit(
     root: MemoryController, region: MemoryController, path: tuple[int, int]
 ) -> None:
-    line = linked(region, root, path)
+    line = connect_slow_link(region, root, path)
     last = write_noise(region, 8, 150, 2000)
     line.below.wake()
     line.run(30)
     region.write_policy(DOMAIN, "urgent")
     line.below.wake()
-    line.run_until(lambda: versions(root, DOMAIN) == {"urgent"}, 3 + 1.5 * path[1] / 1000)
+    line.run_until(lambda: policy_versions(root, DOMAIN) == {"urgent"}, 3 + 1.5 * path[1] / 1000)
     assert root.state.winner(last) is None
 
 
@@ -100,7 +100,7 @@ def test_a_control_event_overtakes_a_backlog_in_the_middle_of_a_commit(
 def test_session_survives_a_bandwidth_drop(
     root: MemoryController, region: MemoryController, path: tuple[int, int]
 ) -> None:
-    line = linked(region, root, FAST)
+    line = connect_slow_link(region, root, FAST)
     last = write_noise(region, 6, 150, 2000)
     line.below.wake()
     line.run(0.1)
@@ -111,15 +111,15 @@ def test_session_survives_a_bandwidth_drop(
 
 def test_timeout_grows_if_the_round_trip_exceeds_it(root: MemoryController, region: MemoryController) -> None:
     region.write_policy(DOMAIN, "v1")
-    line = SlowLine(region, root, 256, 24_000)
-    line.run_until(lambda: versions(root, DOMAIN) == {"v1"}, 400)
+    line = SlowLink(region, root, 256, 24_000)
+    line.run_until(lambda: policy_versions(root, DOMAIN) == {"v1"}, 400)
 
 
 @pytest.mark.parametrize(("path", "limit_s"), [(FAST, 16), (THIN, 16), (FAR, 45)])
 def test_dead_link_is_detected(
     root: MemoryController, region: MemoryController, path: tuple[int, int], limit_s: int
 ) -> None:
-    line = linked(region, root, path)
+    line = connect_slow_link(region, root, path)
     line.run(60)
     line.kbit_per_s = 0
     line.run_until(lambda: line.sessions == 2, limit_s)
@@ -133,7 +133,7 @@ def test_clock_skew_is_distinguished_from_latency(
     write_noise(region, 4, 150, 2000)
     region.now_ms += off_ms
     true_ms = region.now_ms - root.now_ms
-    line = SlowLine(region, root, *path)
+    line = SlowLink(region, root, *path)
     for second in range(40):
         line.run(1)
         for end, sign in ((line.above, 1), (line.below, -1)):
@@ -157,7 +157,7 @@ def test_child_on_a_slow_link_releases_its_replay_slot(root: MemoryController, r
             self.is_taken = False
 
     places, last = Places(), write_noise(region, 1, 150, 2000)
-    line = SlowLine(region, root, *THIN, replay_limit=places)
+    line = SlowLink(region, root, *THIN, replay_limit=places)
     line.below.sent[0].hello.backlog_events = 20_000
     line.run(SLOW_LINK_AFTER_MS / 2000)
     assert places.is_taken
@@ -168,7 +168,7 @@ def test_child_on_a_slow_link_releases_its_replay_slot(root: MemoryController, r
 def test_large_driver_frame_arrives_and_small_frames_overtake_it(
     root: MemoryController, region: MemoryController
 ) -> None:
-    line = linked(region, root, THIN)
+    line = connect_slow_link(region, root, THIN)
     noise = random.Random(1).randbytes(100_000)
     frames = [
         sync_pb2.Frame(chunk=sync_pb2.Chunk(data=noise)),
@@ -184,7 +184,7 @@ def test_large_driver_frame_arrives_and_small_frames_overtake_it(
 
 def test_peer_knows_that_a_backlog_is_in_transit(root: MemoryController, region: MemoryController) -> None:
     last = write_noise(region, 100, 1, 2000)
-    line = SlowLine(region, root, *THIN)
+    line = SlowLink(region, root, *THIN)
     heartbeats = line.above.session.heartbeats
     line.run(1)
     assert line.run_until(lambda: not heartbeats.peer_has_backlog, 100) > 50

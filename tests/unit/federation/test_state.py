@@ -17,7 +17,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -29,7 +29,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def runs_of(controller: MemoryController) -> list[event_pb2.Run]:
@@ -68,7 +68,7 @@ def facts(state: FederationState) -> object:
 def test_replaying_the_log_reproduces_the_state(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1", request_id="r1")
     root.write_policy("region-a", "v2", unconfirmed=True)
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.now_ms += 3_600_000
     zone.write_policy("edge-a1", "v3")
     region.receive_from(zone)
@@ -114,7 +114,7 @@ def test_peer_timestamp_does_not_advance_the_next_writers_starting_clock(
 def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
@@ -137,7 +137,7 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
 
 
 def test_table_is_independent_of_record_order(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     zone.write_policy("edge-a1", "v2")
     sources = (root, region, zone)
@@ -153,7 +153,7 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
 
 
 def test_pending_run_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     declaration = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     in_domain = [r for r in runs_of(region) if r.stream.domain == "edge-a1"]
@@ -181,7 +181,7 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
     def get_version() -> str:
         return str(POLICY._replace(domain="edge-a1").require(observer.state).version)
 
-    controller_below(region, "edge-a1-control", "edge-a1")
+    child_controller(region, "edge-a1-control", "edge-a1")
     observer = MemoryController("observer", ROOT, root.root_signer)
     observer.receive_from(region)
     renew(root, "region-a")
@@ -288,7 +288,7 @@ def test_commits_with_control_runs_are_found_by_offset(region: MemoryController)
 
 def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: MemoryController) -> None:
     """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
     zone.now_ms += 24 * 3_600_000
     zone.write_policy("edge-a1", "from the future")

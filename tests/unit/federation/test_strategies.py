@@ -14,7 +14,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
@@ -28,9 +28,9 @@ class Fleet:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region", REGION)
-        self.zone = controller_below(self.region, "zone", ZONE)
-        self.other = controller_below(self.region, "other", OTHER)
+        self.region = child_controller(self.root, "region", REGION)
+        self.zone = child_controller(self.region, "zone", ZONE)
+        self.other = child_controller(self.region, "other", OTHER)
         self.all = (self.root, self.region, self.zone, self.other)
         placement = facts_pb2.Placement(domain=ZONE, epoch=1)
         self.zone.submit(lambda p: p.write(ZONE, NODE, PLACEMENT, placement, principal="user:a"))

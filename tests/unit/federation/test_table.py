@@ -23,7 +23,7 @@ def write(number: int, aspect: Aspect = NODE_SPEC) -> Write:
     return Write(origin, number, number, NODE, aspect, (), (1,), "", "user:a", False, (), b"")
 
 
-class Shelf(ColdSubjects):
+class CountingStore(ColdSubjects):
     """A store in memory that counts its reads."""
 
     def __init__(self) -> None:
@@ -41,12 +41,12 @@ class Shelf(ColdSubjects):
 
 
 @pytest.fixture
-def shelf() -> Shelf:
-    return Shelf()
+def shelf() -> CountingStore:
+    return CountingStore()
 
 
 @pytest.fixture
-def table(shelf: Shelf) -> SubjectTable:
+def table(shelf: CountingStore) -> SubjectTable:
     table = SubjectTable()
     table.attach(shelf)
     return table
@@ -57,7 +57,7 @@ def put(table: SubjectTable, *writes: Write) -> None:
         table.mutable_aspects(ZONE, each.subject)[each.aspect] = (each,)
 
 
-def store(table: SubjectTable, shelf: Shelf) -> None:
+def store(table: SubjectTable, shelf: CountingStore) -> None:
     shelf.held[ZONE, NODE] = dict(table.peek(ZONE, NODE))
 
 
@@ -68,7 +68,7 @@ def test_key_that_was_never_written_has_no_siblings(table: SubjectTable) -> None
     assert table.peek(ZONE, "nodes/n2") == {}
 
 
-def test_evicted_subject_is_loaded_once_and_becomes_hot(table: SubjectTable, shelf: Shelf) -> None:
+def test_evicted_subject_is_loaded_once_and_becomes_hot(table: SubjectTable, shelf: CountingStore) -> None:
     put(table, write(1), write(2, LIFECYCLE))
     store(table, shelf)
     assert table.mark(ZONE, NODE) is None
@@ -81,7 +81,7 @@ def test_evicted_subject_is_loaded_once_and_becomes_hot(table: SubjectTable, she
     assert shelf.loads == 1
 
 
-def test_write_to_a_cold_subject_merges_with_stored_values(table: SubjectTable, shelf: Shelf) -> None:
+def test_write_to_a_cold_subject_merges_with_stored_values(table: SubjectTable, shelf: CountingStore) -> None:
     put(table, write(1))
     store(table, shelf)
     table.evict(ZONE, NODE)
@@ -89,7 +89,7 @@ def test_write_to_a_cold_subject_merges_with_stored_values(table: SubjectTable, 
     assert list(table.subjects[ZONE, "nodes"]) == [NODE]
 
 
-def test_peeks_and_scans_do_not_load_a_cold_subject(table: SubjectTable, shelf: Shelf) -> None:
+def test_peeks_and_scans_do_not_load_a_cold_subject(table: SubjectTable, shelf: CountingStore) -> None:
     put(table, write(1))
     store(table, shelf)
     table.evict(ZONE, NODE)
@@ -98,7 +98,7 @@ def test_peeks_and_scans_do_not_load_a_cold_subject(table: SubjectTable, shelf: 
     assert shelf.loads == 0
 
 
-def test_subject_with_a_conflict_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
+def test_subject_with_a_conflict_stays_hot(table: SubjectTable, shelf: CountingStore) -> None:
     table.mutable_aspects(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
     store(table, shelf)
     assert not table.evict(ZONE, NODE)
@@ -119,7 +119,7 @@ def test_evicted_subject_is_reported_as_lost_without_a_store() -> None:
         table.siblings(SPEC)
 
 
-def test_subjects_added_as_cold_are_indexed_like_written_ones(table: SubjectTable, shelf: Shelf) -> None:
+def test_subjects_added_as_cold_are_indexed_like_written_ones(table: SubjectTable, shelf: CountingStore) -> None:
     table.put_stored([(ZONE, NODE, 0)])
     table.put_stored([(ZONE, NODE, 0)])
     table.put_stored([("region-a", NODE, 0)])
@@ -146,7 +146,7 @@ def test_scan_reads_cold_subjects_once_and_hot_subjects_from_memory() -> None:
     root.write_policy("global", "v1")
     root.write_policy("global", "v2", subject="policies/p2")
     key = Key("global", "policies/p1", POLICY)
-    shelf = Shelf()
+    shelf = CountingStore()
     root.state.table.attach(shelf)
     shelf.held["global", "policies/p1"] = dict(root.state.table.peek("global", "policies/p1"))
     assert root.state.table.evict("global", "policies/p1")

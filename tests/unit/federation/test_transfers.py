@@ -16,12 +16,12 @@ from federation.writes.transfers import (
     release_key,
 )
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
 def tree() -> tuple[MemoryController, MemoryController]:
     top = root_controller()
-    return top, controller_below(top, "region-a-control", "region-a")
+    return top, child_controller(top, "region-a-control", "region-a")
 
 
 def begin(top: MemoryController, to: str, *, force: bool = False) -> authority_pb2.AuthorityRecord:

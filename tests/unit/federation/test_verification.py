@@ -25,7 +25,7 @@ from federation.sync.verification import (
 from souverix.internal.v1.verification_pb2 import StateDigest, StateReport
 from souverix.v1 import data_policy_pb2, domain_pb2
 from tests.support.divergence import merge_bug
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 POLICIES = Section(ROOT, POLICY.lane)
 
@@ -57,7 +57,7 @@ class Side:
 
 def connect() -> tuple[Side, Side]:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     return Side(root, zone, PeerRole.CHILD), Side(zone, root, PeerRole.PARENT)
 
 

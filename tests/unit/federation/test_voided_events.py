@@ -15,7 +15,7 @@ from federation.writes import deferred_revocations
 from federation.writes.pending_records import iter_pending_drop_records
 from federation.writes.receipt import Receipt
 from federation.writes.stream_revocation import decide_revocation
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 from tests.support.fakes.federation_store import MemoryStore
 
 Tree = tuple[MemoryController, MemoryController, MemoryController]
@@ -24,8 +24,8 @@ Tree = tuple[MemoryController, MemoryController, MemoryController]
 @pytest.fixture
 def tree() -> Tree:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
-    zone = controller_below(region, "zone-control", "zone")
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, "zone-control", "zone")
     root.receive_from(region)
     return root, region, zone
 
@@ -48,7 +48,7 @@ def revoke_zone(region: MemoryController, *, is_recovering: bool) -> None:
 def test_an_honest_zone_is_reported_until_it_is_registered_again(tree: Tree) -> None:
     root, region, zone = tree
     zone.write_policy("zone", "v1", request_id="honest")
-    site = controller_below(zone, "site-control", "site")
+    site = child_controller(zone, "site-control", "site")
     site.write_policy("site", "v1", request_id="indirect")
     for parent, child in ((zone, site), (region, zone), (root, region)):
         parent.receive_from(child)

@@ -14,7 +14,7 @@ from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
 
 SET_ID = "0123456789abcdef0123456789abcdef"
 
@@ -38,7 +38,7 @@ class Export:
 
     def __init__(self, directory: Path, commits: int = 5, body_bytes: int = 20) -> None:
         self.directory = directory
-        self.region: MemoryController = controller_below(root_controller(), "region-a-control", "region-a")
+        self.region: MemoryController = child_controller(root_controller(), "region-a-control", "region-a")
         for i in range(commits):
             self.region.write_policy("region-a", f"{i}-{'x' * body_bytes}")
         self.keys = KnownKeys(self.region.name, self.region.signer)

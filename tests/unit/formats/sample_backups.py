@@ -23,7 +23,7 @@ MEMBERS = {
 KEY, SECOND_KEY = EncryptionKey.generate(), EncryptionKey.generate()
 
 
-def written(format_version: int = FORMAT_VERSION) -> bytes:
+def build_backup(format_version: int = FORMAT_VERSION) -> bytes:
     manifest = Backup(controller="region-a-control", replica="r1", commits=7, format_version=format_version)
     manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
     writer = BackupWriter(manifest)
@@ -40,10 +40,10 @@ def encrypted(data: bytes, *keys: EncryptionKey) -> bytes:
         return stream.update(data[:1000]) + stream.update(data[1000:]) + stream.update(b"")
 
 
-PLAIN = written()
+PLAIN = build_backup()
 ENCRYPTED = encrypted(PLAIN, KEY, SECOND_KEY)
 
 
-def read(data: bytes, key: EncryptionKey | None = None) -> dict[str, bytes]:
+def read_backup(data: bytes, key: EncryptionKey | None = None) -> dict[str, bytes]:
     reader = BackupReader(io.BytesIO(data), key)
     return {member.name: member.content(1 << 30) for member in reader.members()}

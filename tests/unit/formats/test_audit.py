@@ -25,7 +25,7 @@ from souverix.formats.bundle.layout import AUDITORS, encode_for_signing, header
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.v1 import audit_pb2, signing_key_pb2
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
 from tests.unit.formats.bundle_files import manifest_of, segments_of
 
 REGION, ZONE = "region-a", "edge-a1"
@@ -43,8 +43,8 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = root_controller()
-        self.region = controller_below(self.root, "region-a-control", REGION)
-        self.zone = controller_below(self.region, "edge-a1-control", ZONE)
+        self.region = child_controller(self.root, "region-a-control", REGION)
+        self.zone = child_controller(self.region, "edge-a1-control", ZONE)
         for number in range(4):
             note(self.root, "global", f"root.{number}")
             note(self.region, REGION, f"region.{number}")

@@ -20,11 +20,11 @@ from souverix.formats.backup.layout import CHUNK_BYTES, FORMAT_VERSION, BackupEn
 from souverix.formats.backup.reader import BackupReader
 from souverix.trust.errors import KeyUnreadable
 from souverix.trust.keys import EncryptionKey
-from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, SECOND_KEY, read, written
+from tests.unit.formats.sample_backups import ENCRYPTED, KEY, MEMBERS, PLAIN, SECOND_KEY, build_backup, read_backup
 
 
 def test_backup_round_trips() -> None:
-    assert read(PLAIN) == MEMBERS
+    assert read_backup(PLAIN) == MEMBERS
     manifest = BackupReader(io.BytesIO(PLAIN)).manifest
     assert manifest.commits == 7
     assert file_name(manifest) == "region-a-control-r1-20270102T030405Z.tar"
@@ -39,12 +39,12 @@ def test_skipped_members_are_still_verified() -> None:
 
 def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
     assert b"region-a-control" not in ENCRYPTED
-    assert read(ENCRYPTED, KEY) == MEMBERS
-    assert read(ENCRYPTED, SECOND_KEY) == MEMBERS
+    assert read_backup(ENCRYPTED, KEY) == MEMBERS
+    assert read_backup(ENCRYPTED, SECOND_KEY) == MEMBERS
     with pytest.raises(BackupEncrypted):
-        read(ENCRYPTED)
+        read_backup(ENCRYPTED)
     with pytest.raises(InvalidBackup, match="failed to decrypt the backup with the key"):
-        read(ENCRYPTED, EncryptionKey.generate())
+        read_backup(ENCRYPTED, EncryptionKey.generate())
     assert "age" not in [thread.name for thread in threading.enumerate()]
 
 
@@ -93,7 +93,7 @@ def test_backup_truncated_at_any_offset_is_rejected(data: bytes, key: Encryption
         ends |= {entry.offset for entry in archive} if key is None else set()
     for end in ends:
         with pytest.raises(InvalidBackup):
-            read(data[:end], key)
+            read_backup(data[:end], key)
 
 
 def test_encrypted_backup_cannot_be_truncated_at_a_chunk_boundary_or_extended() -> None:
@@ -101,7 +101,7 @@ def test_encrypted_backup_cannot_be_truncated_at_a_chunk_boundary_or_extended() 
     end = ENCRYPTED.index(b"\n", ENCRYPTED.index(b"\n--- ") + 1) + 1 + 16 + 64 * 1024 + 16
     for data in (ENCRYPTED[:end], ENCRYPTED + b"more"):
         with pytest.raises(InvalidBackup, match="truncated or corrupt"):
-            read(data, KEY)
+            read_backup(data, KEY)
 
 
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
@@ -110,7 +110,7 @@ def test_modified_byte_is_detected(data: bytes, key: EncryptionKey | None) -> No
         changed = bytearray(data)
         changed[at] ^= 0x55
         try:
-            assert read(bytes(changed), key) == MEMBERS, at
+            assert read_backup(bytes(changed), key) == MEMBERS, at
         except InvalidBackup:
             continue
         # Only what tar does not use can differ: the blanks after a member.
@@ -137,4 +137,4 @@ def test_non_text_manifest_is_rejected() -> None:
 @pytest.mark.parametrize("version", [0, FORMAT_VERSION + 1])
 def test_unsupported_backup_format_is_rejected(version: int) -> None:
     with pytest.raises(InvalidBackup, match=f"has format {version}, .* take a new backup"):
-        read(written(version), KEY)
+        read_backup(build_backup(version), KEY)

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.hostile.attack import ACCEPTED, IDENTICAL, KINDS, SEED, Harmed, attack
-from tests.hostile.mutations import mutated
+from tests.hostile.attack import ACCEPTED, IDENTICAL, KINDS, SEED, AttackSucceeded, attack
+from tests.hostile.mutations import mutate
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -42,7 +42,7 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
 
 def test_skipped_signature_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.supply.verdict.is_envelope_signed_by", lambda *_: True)
-    with KINDS["envelope"].target(tmp_path) as target, pytest.raises(Harmed, match="for genuine"):
+    with KINDS["envelope"].target(tmp_path) as target, pytest.raises(AttackSucceeded, match="for genuine"):
         attack("envelope", target, SEED, 100)
 
 
@@ -64,11 +64,11 @@ def test_omitted_check_is_detected(
 ) -> None:
     with KINDS[kind].target(tmp_path) as target:
         monkeypatch.setattr(unchecked, instead)
-        with pytest.raises(Harmed, match="for genuine"):
+        with pytest.raises(AttackSucceeded, match="for genuine"):
             attack(kind, target, SEED, 700)
 
 
-class Leaking:
+class FaultyTarget:
     """Refuses everything but the genuine piece, and does harm in its own way."""
 
     def __init__(self, harm: str) -> None:
@@ -103,22 +103,22 @@ class Leaking:
     ("harm", "said"), [("crash", "KeyError"), ("effect", "had an effect"), ("deaf", "a genuine one is refused")]
 )
 def test_every_kind_of_harm_is_detected(harm: str, said: str) -> None:
-    with pytest.raises(Harmed, match=said):
-        attack("leaking", Leaking(harm), SEED, 3)
+    with pytest.raises(AttackSucceeded, match=said):
+        attack("leaking", FaultyTarget(harm), SEED, 3)
 
 
 def test_memory_growth_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = iter((10, 1_000))
-    target = Leaking("none")
+    target = FaultyTarget("none")
     monkeypatch.setattr(target, "resident_mib", lambda: next(grown))
-    with pytest.raises(Harmed, match="from 10 to 1000 MiB"):
+    with pytest.raises(AttackSucceeded, match="from 10 to 1000 MiB"):
         attack("leaking", target, SEED, 3)
 
 
 def test_same_seed_produces_the_same_faults() -> None:
     def some(seed: int) -> list[bytes]:
         chance = random.Random(seed)
-        return [mutated(chance, b"some data" * 9, [b"other data"]) for _ in range(50)]
+        return [mutate(chance, b"some data" * 9, [b"other data"]) for _ in range(50)]
 
     assert some(1) == some(1) != some(2)
     assert len(set(some(1))) > 40

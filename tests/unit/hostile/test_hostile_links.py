@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.hostile.links import evaluate, mutations, says_the_same
+from tests.hostile.links import evaluate, is_equivalent, mutations
 
 SEED = 35
 CASES = 10_000
@@ -14,7 +14,7 @@ def test_no_frame_with_altered_content_is_accepted() -> None:
     verdicts: Counter[tuple[str, str]] = Counter()
     for case in mutations(CASES, SEED):
         verdict = evaluate(case)
-        assert verdict != "ACCEPTED" or says_the_same(case), case
+        assert verdict != "ACCEPTED" or is_equivalent(case), case
         verdicts[case.kind, verdict] += 1
     assert sum(verdicts.values()) == CASES
     # Each check has had its say, or the mutations are none.

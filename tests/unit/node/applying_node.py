@@ -20,7 +20,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import node_pb2
-from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.made_up import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
@@ -30,7 +30,7 @@ class Node:
     """A node to which one of two contents never arrives."""
 
     def __init__(self, path: Path, *others: str) -> None:
-        store = database(path)
+        store = open_database(path)
         identity = AgentIdentity(store, NODE)
         self.components = Components(path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files")))
         self.backlog = Backlog(store, identity)
@@ -40,7 +40,7 @@ class Node:
             self.backlog,
             ConfigurationStore(path / "config", store, NODE),
             unmanaged_versions={},
-            clock=SetClock().clock(),
+            clock=ManualClock().clock(),
             random_source=lambda: 0.5,
             on_append=lambda: None,
             components=self.components,
@@ -88,6 +88,6 @@ class Node:
             await work
 
 
-def wanted(version: str, digest: str) -> action_pb2.ResolvedConfig:
+def gateway_config(version: str, digest: str) -> action_pb2.ResolvedConfig:
     gateway = action_pb2.ResolvedComponent(target_version=version, payload_digest=digest)
     return action_pb2.ResolvedConfig(components={"gateway": gateway})

@@ -28,17 +28,17 @@ from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.v1 import node_pb2
-from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.made_up import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 
-class Desk:
+class CommandHarness:
     """Commands with all they need, and the ids of those that finished."""
 
     def __init__(self, path: Path) -> None:
-        store = database(path)
+        store = open_database(path)
         identity = AgentIdentity(store, NODE)
-        clock = SetClock().clock()
+        clock = ManualClock().clock()
         configuration = ConfigurationStore(path / "config", store, NODE)
         components = Components(path, {})
         self.backlog = Backlog(store, identity)
@@ -98,5 +98,5 @@ class Desk:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Desk:
-    return Desk(tmp_path)
+def harness(tmp_path: Path) -> CommandHarness:
+    return CommandHarness(tmp_path)

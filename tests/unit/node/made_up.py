@@ -30,7 +30,7 @@ LATER_US = NOW_US + 60_000_000
 
 
 @dataclass
-class SetClock:
+class ManualClock:
     """A clock that tests set."""
 
     monotonic_s: float = 100.0
@@ -40,11 +40,11 @@ class SetClock:
         return Clock(monotonic_s=lambda: self.monotonic_s, wall_us=lambda: self.wall_us)
 
 
-def database(path: Path) -> Database:
+def open_database(path: Path) -> Database:
     return AFTER_TEST.enter_context(closing(StateDir.open(path))).database
 
 
-def settings(*addresses: str) -> Settings:
+def agent_settings(*addresses: str) -> Settings:
     return Settings(
         node=NODE,
         controllers=addresses,
@@ -72,7 +72,7 @@ async def running_agent(
     state = StateDir.open(path)
     stop = asyncio.Event()
     chosen = replace(
-        settings(*addresses),
+        agent_settings(*addresses),
         report_interval_s=report_interval_s,
         max_report_age_s=max_report_age_s,
         measured_files=measured_files,
@@ -91,7 +91,7 @@ async def running_agent(
             state.close()
 
 
-def command(
+def command_frame(
     command_id: str, *, at_most_once: bool = False, expire_us: int = LATER_US, left_us: int = 60_000_000, **action: Any
 ) -> nodelink_pb2.CommandFrame:
     """Returns a command frame, sent a given time before it expires. By default it is a ping."""
@@ -119,7 +119,7 @@ def inventory_report(hostname: str) -> nodelink_pb2.Report:
     return nodelink_pb2.Report(inventory=observation_pb2.Inventory(hostname=hostname))
 
 
-def configuring(document: Document, name: str = APP) -> action_pb2.ResolvedConfig:
+def config_only_spec(document: Document, name: str = APP) -> action_pb2.ResolvedConfig:
     """Returns a spec with only the configuration of one component."""
     spec = action_pb2.ResolvedConfig()
     spec.components[name].document.update(dict(document.items()))

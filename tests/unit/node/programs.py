@@ -12,7 +12,7 @@ STOP_WITHIN_S = 60
 
 
 @asynccontextmanager
-async def program(module: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def run_program(module: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", module, *arguments, stderr=asyncio.subprocess.PIPE
     )
@@ -24,7 +24,7 @@ async def program(module: str, *arguments: str) -> AsyncIterator[asyncio.subproc
         await process.communicate()
 
 
-async def stopped(process: asyncio.subprocess.Process) -> str:
+async def terminate_and_read_log(process: asyncio.subprocess.Process) -> str:
     process.send_signal(signal.SIGTERM)
     async with asyncio.timeout(STOP_WITHIN_S):
         _, log = await process.communicate()

@@ -162,7 +162,7 @@ def _span(span_s: float) -> Duration:
 
 
 @asynccontextmanager
-async def serving(controller: ScriptedController) -> AsyncIterator[ScriptedController]:
+async def serve_controller(controller: ScriptedController) -> AsyncIterator[ScriptedController]:
     """Serves on a free port, or again on its earlier one."""
     server = grpc.aio.server()
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(controller, server)

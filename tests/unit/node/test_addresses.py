@@ -26,7 +26,7 @@ def settings(tmp_path: Path) -> Settings:
     )
 
 
-def tell(book: AddressBook, *addresses: str, at: str = A, target: str = "192.0.2.1:7443") -> None:
+def announce_addresses(book: AddressBook, *addresses: str, at: str = A, target: str = "192.0.2.1:7443") -> None:
     enrollment = [each.replace("7443", "7444") for each in addresses]
     book.learn(ReplicaAddresses(controllers=addresses, enrollment=enrollment), Route(at, target))
 
@@ -34,7 +34,7 @@ def tell(book: AddressBook, *addresses: str, at: str = A, target: str = "192.0.2
 def test_learned_addresses_are_used_immediately_and_after_a_restart(settings: Settings) -> None:
     book = AddressBook(settings)
     plan = DialPlan(book.controllers, lambda: 0.0)
-    tell(book, A, B, C)
+    announce_addresses(book, A, B, C)
     assert plan.next().addresses == (A, B, C)
     restarted = AddressBook(settings)
     assert restarted.controllers == [A, B, C]
@@ -43,37 +43,37 @@ def test_learned_addresses_are_used_immediately_and_after_a_restart(settings: Se
 
 def test_deleted_replica_is_removed_unless_configured(settings: Settings) -> None:
     book = AddressBook(settings)
-    tell(book, A, B, C)
-    tell(book, B, at=B)
+    announce_addresses(book, A, B, C)
+    announce_addresses(book, B, at=B)
     assert book.controllers == AddressBook(settings).controllers == [A, B]
 
 
 def test_working_address_is_retained_when_its_replica_advertises_another(settings: Settings) -> None:
     book = AddressBook(settings)
-    tell(book, A, B)
-    tell(book, C, at=B)
+    announce_addresses(book, A, B)
+    announce_addresses(book, C, at=B)
     assert book.controllers == [A, C, B]
 
 
 def test_connecting_by_dns_name_discovers_the_other_replicas(settings: Settings) -> None:
     book = AddressBook(settings)
-    tell(book, "192.0.2.1:7443", C)
+    announce_addresses(book, "192.0.2.1:7443", C)
     assert book.controllers == [A, C]
 
 
 def test_node_behind_a_relay_removes_but_does_not_add_addresses(settings: Settings) -> None:
     book = AddressBook(replace(settings, controllers=(RELAY, A)))
-    tell(book, A, B, at=RELAY, target="192.0.2.9:7443")
+    announce_addresses(book, A, B, at=RELAY, target="192.0.2.9:7443")
     assert book.controllers == [RELAY, A]
     assert book.enrollment == ["a.example:7444"]
-    tell(book, A, B)
-    tell(book, A, C, at=RELAY, target="192.0.2.9:7443")
+    announce_addresses(book, A, B)
+    announce_addresses(book, A, C, at=RELAY, target="192.0.2.9:7443")
     assert book.controllers == [RELAY, A]
 
 
 def test_unusable_addresses_are_ignored(settings: Settings) -> None:
     book = AddressBook(settings)
-    tell(book, A, "0.0.0.0:7443", "[::]:7443", "127.0.0.1:7443", "unix:/run/x", "b.example:0", "")
+    announce_addresses(book, A, "0.0.0.0:7443", "[::]:7443", "127.0.0.1:7443", "unix:/run/x", "b.example:0", "")
     assert book.controllers == [A]
     assert not Path(settings.state_dir, ADDRESSES_FILE).exists()
 
@@ -81,25 +81,25 @@ def test_unusable_addresses_are_ignored(settings: Settings) -> None:
 def test_only_local_addresses_are_learned_without_tls(settings: Settings) -> None:
     first, second = "127.0.0.1:1", "127.0.0.1:2"
     book = AddressBook(replace(settings, controllers=(first,), tls=None))
-    tell(book, first, second, C, at=first, target=first)
+    announce_addresses(book, first, second, C, at=first, target=first)
     assert book.controllers == [first, second]
 
 
 def test_the_list_is_bounded(settings: Settings) -> None:
     book = AddressBook(settings)
     for batch in range(3):
-        tell(book, A, *(f"r{batch}-{number}.example:7443" for number in range(100)))
+        announce_addresses(book, A, *(f"r{batch}-{number}.example:7443" for number in range(100)))
     assert len(book.controllers) == len(book.enrollment) == MAX_REPLICAS
 
 
 def test_a_node_without_enrollment_listeners_gets_none(settings: Settings) -> None:
     book = AddressBook(replace(settings, enrollment=()))
-    tell(book, A, B)
+    announce_addresses(book, A, B)
     assert book.enrollment == []
 
 
 def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(settings: Settings) -> None:
-    tell(AddressBook(settings), A, B)
+    announce_addresses(AddressBook(settings), A, B)
     assert AddressBook(replace(settings, controllers=(RELAY,))).controllers == [RELAY]
     for content in ("", "[1]", "7", '{"configured": ["no address"]}'):
         Path(settings.state_dir, ADDRESSES_FILE).write_text(content)
@@ -109,8 +109,8 @@ def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(settin
 def test_addresses_are_used_despite_a_disk_error_and_persisted_later(settings: Settings, tmp_path: Path) -> None:
     settings = replace(settings, state_dir=str(tmp_path / "gone"))
     book = AddressBook(settings)
-    tell(book, A, B)
+    announce_addresses(book, A, B)
     assert book.controllers == [A, B]
     (tmp_path / "gone").mkdir()
-    tell(book, A, B)
+    announce_addresses(book, A, B)
     assert AddressBook(settings).controllers == [A, B]

@@ -20,8 +20,8 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
 from tests.support.builders.components import app_state
-from tests.unit.node.made_up import NODE, command, configuring, running_agent
-from tests.unit.node.scripted_controller import ScriptedController, fence, serving
+from tests.unit.node.made_up import NODE, command_frame, config_only_spec, running_agent
+from tests.unit.node.scripted_controller import ScriptedController, fence, serve_controller
 from tools.lab.waiting import until
 
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
@@ -37,11 +37,11 @@ def nothing_waits(controller: ScriptedController, heard: int) -> bool:
 
 
 def ping(command_id: str, **options: bool) -> nodelink_pb2.CommandFrame:
-    return command(command_id, expire_us=in_a_minute_us(), **options)
+    return command_frame(command_id, expire_us=in_a_minute_us(), **options)
 
 
 async def test_agent_sends_hello_reports_and_goodbye(tmp_path: Path) -> None:
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: len(controller.reports) >= 2 and len(controller.heartbeats) >= 2)
         await until(lambda: controller.goodbyes)
@@ -57,7 +57,7 @@ async def test_agent_sends_hello_reports_and_goodbye(tmp_path: Path) -> None:
 async def test_agent_uploads_the_package_list_on_request(tmp_path: Path) -> None:
     controller = ScriptedController()
     controller.script.wants_values = True
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         controller.script.acknowledges_reports = False
         await until(lambda: len(controller.chunks) == 2)
     value, sbom = controller.reports[0].inventory.blobs
@@ -70,16 +70,16 @@ async def test_agent_uploads_the_package_list_on_request(tmp_path: Path) -> None
 async def test_agent_executes_each_action(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict", "limits": [1, 2.5]})
-    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
+    async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
         actions: dict[str, dict[str, Any]] = {
             "look": {"refresh_inventory": command_pb2.RefreshInventory()},
-            "apply": {"apply_config": configuring(document)},
+            "apply": {"apply_config": config_only_spec(document)},
             "ping": {"ping": command_pb2.Ping(payload="täst")},
             "new": {},
         }
         for command_id, action in actions.items():
-            frame = command(command_id, expire_us=in_a_minute_us(), **action)
+            frame = command_frame(command_id, expire_us=in_a_minute_us(), **action)
             if command_id == "new":
                 frame.ClearField("action")
             await controller.send(NODE, command=frame)
@@ -102,7 +102,7 @@ async def test_agent_executes_each_action(tmp_path: Path) -> None:
 
 
 async def test_a_repeated_command_is_answered_from_the_ledger(tmp_path: Path) -> None:
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: NODE in controller.open_streams)
             await controller.send(NODE, command=ping("c1"))
@@ -119,15 +119,15 @@ async def test_a_repeated_command_is_answered_from_the_ledger(tmp_path: Path) ->
 async def test_results_are_sent_again_until_acknowledged(tmp_path: Path) -> None:
     controller = ScriptedController()
     controller.script.acknowledges_results = False
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
         await controller.send(NODE, command=ping("c1"))
         await until(lambda: len(controller.results) == 1)
     controller.script.acknowledges_results = True
-    async with serving(controller), running_agent(tmp_path, controller.address) as kept:
+    async with serve_controller(controller), running_agent(tmp_path, controller.address) as kept:
         await until(lambda: len(controller.results) == 2)
         await until(lambda: not Ledger(kept, NODE).unacknowledged())
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.heartbeats) > 0 and NODE in controller.open_streams)
         await controller.send(NODE, command=ping("c2"))
         await until(lambda: len(controller.results) == 3)
@@ -142,7 +142,7 @@ async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Pa
         assert ledger.mark_running(command_id)
     ledger.record(ping("waiting", at_most_once=True), 1, in_a_minute_us())
     state.close()
-    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
+    async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.results) == 3)
     results = {result.command_id: result for result in controller.results}
     assert results["once"].state == command_pb2.DELIVERY_STATE_FAILED
@@ -152,21 +152,21 @@ async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Pa
 
 
 async def test_expired_command_is_not_started(tmp_path: Path) -> None:
-    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
+    async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        await controller.send(NODE, command=command("late", left_us=-1))
+        await controller.send(NODE, command=command_frame("late", left_us=-1))
         await until(lambda: controller.results)
     assert controller.results[0].state == command_pb2.DELIVERY_STATE_EXPIRED
 
 
 async def test_reports_buffered_during_an_outage_arrive_in_order(tmp_path: Path) -> None:
     controller = ScriptedController()
-    async with serving(controller):
+    async with serve_controller(controller):
         pass
     start = partial(running_agent, tmp_path, report_interval_s=0.02, max_report_age_s=0.001)
     async with start(controller.address) as kept:
         await until(lambda: backlog_of(kept).waiting >= 40)
-        async with serving(controller):
+        async with serve_controller(controller):
             await until(lambda: len(controller.reports) >= 70)
     sequences = [report.sequence for report in controller.reports]
     assert sequences == list(range(1, len(sequences) + 1))
@@ -179,7 +179,7 @@ async def test_reports_buffered_during_an_outage_arrive_in_order(tmp_path: Path)
 async def test_sequence_numbers_continue_after_a_restart(tmp_path: Path) -> None:
     # At each start, only the state is reported again.
     start = partial(running_agent, tmp_path, host=SyntheticHost(NODE, 1), max_report_age_s=0.001)
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         async with start(controller.address):
             await until(lambda: len(controller.reports) == 2)
             heard = len(controller.heartbeats)
@@ -196,7 +196,7 @@ async def test_sequence_numbers_continue_after_a_restart(tmp_path: Path) -> None
 
 
 async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_path: Path) -> None:
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         controller.script.fence = fence(token=7)
         async with running_agent(tmp_path, controller.address):
             await until(lambda: NODE in controller.open_streams)
@@ -215,7 +215,7 @@ async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_
 async def test_new_leader_is_found_and_the_former_leader_is_rejected(tmp_path: Path) -> None:
     old, new = ScriptedController(), ScriptedController()
     new.script.fence = fence(token=9)
-    async with serving(old), serving(new):
+    async with serve_controller(old), serve_controller(new):
         async with running_agent(tmp_path, old.address, new.address):
             await until(lambda: NODE in old.open_streams)
             goodbye = nodelink_pb2.LinkGoodbye(reason=nodelink_pb2.LINK_END_NOT_LEADER)
@@ -232,7 +232,7 @@ async def test_new_leader_is_found_and_the_former_leader_is_rejected(tmp_path: P
 async def test_idle_stream_is_closed(tmp_path: Path) -> None:
     controller = ScriptedController()
     controller.script.silence_limit_s = 0.4
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: len(controller.heartbeats) >= 3)
         assert len(controller.hellos) == 1
         controller.script.answers_heartbeats = False
@@ -240,7 +240,7 @@ async def test_idle_stream_is_closed(tmp_path: Path) -> None:
 
 
 async def test_report_sequence_restarts_when_the_controller_has_lost_reports(tmp_path: Path) -> None:
-    async with serving(ScriptedController()) as controller:
+    async with serve_controller(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: len(controller.reports) == 2)
         controller.script.reports_acknowledged = 0
@@ -256,10 +256,10 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
     document = Struct()
     document.update({"a": 1})
     controller = ScriptedController()
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
-        action = configuring(document)
-        frame = command("c", expire_us=in_a_minute_us(), apply_config=action)
+        action = config_only_spec(document)
+        frame = command_frame("c", expire_us=in_a_minute_us(), apply_config=action)
         await controller.send(NODE, command=frame)
         await until(lambda: controller.results)
     async with running_agent(tmp_path, controller.address, max_report_age_s=0.001) as kept:
@@ -293,7 +293,7 @@ async def test_queued_command_can_be_cancelled(tmp_path: Path) -> None:
     assert ledger.finish(EntryState.PENDING, cancelled)
     assert ledger.next_pending() is None
     state.close()
-    async with serving(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
+    async with serve_controller(ScriptedController()) as controller, running_agent(tmp_path, controller.address):
         await until(lambda: controller.results)
     assert controller.results == [cancelled]
 
@@ -306,7 +306,7 @@ async def test_failure_to_apply_desired_state_is_reported(tmp_path: Path) -> Non
         events = [each.local_event for each in controller.reports if each.HasField("local_event")]
         return [each.text for each in events if each.type == "desired_state_not_applied"]
 
-    async with serving(controller), running_agent(tmp_path, controller.address):
+    async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
         desired = action_pb2.ResolvedConfig()
         desired.components["app"].document["password"] = "souverix-secret:0123:AAAA"

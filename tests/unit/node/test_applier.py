@@ -31,8 +31,8 @@ from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
 from tests.support.builders.images import Blobs
-from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
-from tests.unit.node.made_up import configuring
+from tests.unit.node.applying_node import QUICK, SLOW, Node, gateway_config
+from tests.unit.node.made_up import config_only_spec
 from tests.unit.node.updates.delivered import store_archive
 from tools.lab.waiting import until
 
@@ -40,11 +40,11 @@ from tools.lab.waiting import until
 async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: Path) -> None:
     node = Node(tmp_path)
     async with node.running():
-        node.applier.receive(wanted("2", SLOW))
+        node.applier.receive(gateway_config("2", SLOW))
         await until(lambda: node.asked == [SLOW])
-        node.applier.receive(wanted("3", QUICK))
+        node.applier.receive(gateway_config("3", QUICK))
         await until(lambda: node.components.target("gateway").version == "3")
-        node.applier.receive(wanted("2", SLOW))
+        node.applier.receive(gateway_config("2", SLOW))
         await until(lambda: node.asked == [SLOW, QUICK, SLOW])
     assert node.components.target("gateway").version == "3", "the agent stops although content arrives"
 
@@ -63,14 +63,14 @@ async def test_content_of_the_running_version_is_fetched_only_if_missing(tmp_pat
         write_record(directory, ComponentRecord(measured=measured))
         node.asked.clear()
         node.applier.receive(action_pb2.ResolvedConfig())
-        node.applier.receive(wanted("2", QUICK))
+        node.applier.receive(gateway_config("2", QUICK))
         async with node.running():
             await until(lambda: not node.applier.is_working)
         assert node.asked == [QUICK] * is_fetched
 
 
 async def test_updater_is_not_called_if_required_content_is_unavailable(tmp_path: Path) -> None:
-    node, request = Node(tmp_path), wanted("2", QUICK)
+    node, request = Node(tmp_path), gateway_config("2", QUICK)
     node.error = PayloadNotFound("nobody has uploaded it")
     request.components["gateway"].release.content_required = True
     await node.deliver(request)
@@ -86,7 +86,7 @@ async def test_partial_download_is_retained_for_the_next_attempt(tmp_path: Path)
     part.write_text("half")
     old.write_text("of an earlier version")
     async with node.running():
-        node.applier.receive(wanted("2", SLOW))
+        node.applier.receive(gateway_config("2", SLOW))
         await until(lambda: node.asked == [SLOW])
     assert part.exists()
     assert not old.exists()
@@ -106,7 +106,7 @@ async def test_repair_waits_a_limited_time_for_pending_content(
 ) -> None:
     node = Node(tmp_path)
     node.error = error
-    node.applier.receive(wanted("2", QUICK))
+    node.applier.receive(gateway_config("2", QUICK))
     began_s = time.monotonic()
     async with node.running():
         with pytest.raises(UpdateFailed, match=str(error)):
@@ -130,7 +130,8 @@ async def test_repair_changes_nothing_unless_the_controller_sends_the_spec(
 
 
 @pytest.mark.parametrize(
-    "desired", [wanted("1", "sha256:../../agent.db"), wanted("1\0", ""), configuring({}, "../gateway")]
+    "desired",
+    [gateway_config("1", "sha256:../../agent.db"), gateway_config("1\0", ""), config_only_spec({}, "../gateway")],
 )
 async def test_target_that_cannot_be_passed_to_an_updater_is_rejected(
     tmp_path: Path, desired: action_pb2.ResolvedConfig
@@ -188,7 +189,7 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(tmp
         for version in "1234":
             digest = blobs.index(blobs.manifest("amd64", b"base", version.encode()))
             image = blobs.image(digest, "amd64")
-            desired = wanted(version, image.manifest.digest)
+            desired = gateway_config(version, image.manifest.digest)
             release = desired.components["gateway"].release
             release.digest, release.content.image_id = digest, image.id
             for blob in image.blobs:
@@ -210,7 +211,7 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(tmp
 async def test_rejected_version_is_reported_and_its_configuration_is_not_applied(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
-    refused = configuring({"a": 1}, "gateway")
+    refused = config_only_spec({"a": 1}, "gateway")
     refused.components["gateway"].target_version = "2"
     refused.components["gateway"].release.rejection = "it is for arm64"
     async with node.running():
@@ -245,7 +246,7 @@ def test_rollback_content_is_retained_for_soak_and_undo(tmp_path: Path) -> None:
 
 async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) -> None:
     node, text = Node(tmp_path, "db"), f"souverix-secret:zone/{'0' * 16}/{'1' * 16}:AAAA"
-    desired = wanted("2", "")
+    desired = gateway_config("2", "")
     desired.components["db"].document.update({"password": text})
     async with node.running():
         node.applier.receive(desired)
@@ -260,7 +261,7 @@ async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) 
 
 
 async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Path) -> None:
-    node, desired = Node(tmp_path, "db"), wanted("2", "")
+    node, desired = Node(tmp_path, "db"), gateway_config("2", "")
     desired.policy, desired.components["db"].target_version = "base", "7"
 
     await node.deliver(desired)
@@ -271,14 +272,14 @@ async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Pa
 
 async def test_a_node_with_updaters_does_not_store_a_misspelled_component(tmp_path: Path) -> None:
     with pytest.raises(UpdateFailed, match="no updater for gatewya"):
-        await Node(tmp_path).applier.apply(configuring({"a": 1}, "gatewya"), "c1")
+        await Node(tmp_path).applier.apply(config_only_spec({"a": 1}, "gatewya"), "c1")
 
 
 async def test_a_declared_version_is_remembered_after_it_is_withdrawn(tmp_path: Path) -> None:
     node = Node(tmp_path, "image")
 
-    await node.deliver(wanted("2", ""))
-    await node.deliver(configuring({"a": 1}, "gateway"))
+    await node.deliver(gateway_config("2", ""))
+    await node.deliver(config_only_spec({"a": 1}, "gateway"))
 
     assert [each.version_was_declared for each in node.report().components] == [True, False]
 
@@ -289,12 +290,12 @@ async def test_only_a_configuration_from_the_desired_state_counts_as_declared(tm
     def is_declared(config: str) -> bool:
         return node.report(gateway=Measurement(config=config)).components[0].configuration_was_declared
 
-    await node.deliver(configuring({"a": 1}, "gateway"))
+    await node.deliver(config_only_spec({"a": 1}, "gateway"))
     assert not is_declared('{"from":"image"}')
     assert is_declared('{"a":1}')
 
     for number in range(MAX_CONFIG_HASHES):
-        await node.deliver(configuring({"fails": number}, "gateway"))
+        await node.deliver(config_only_spec({"fails": number}, "gateway"))
     assert is_declared('{"a":1}')
 
 
@@ -316,7 +317,7 @@ def test_an_oversized_report_loses_only_the_largest_configuration(tmp_path: Path
 async def test_apply_desired_does_not_succeed_while_a_component_is_down(
     tmp_path: Path, health: str, attempt: str, is_restarted: bool
 ) -> None:
-    node, request = Node(tmp_path), wanted("1", "")
+    node, request = Node(tmp_path), gateway_config("1", "")
     request.terms.attempt = attempt
 
     def answer(*history: Update) -> None:

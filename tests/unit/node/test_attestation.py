@@ -87,7 +87,7 @@ def test_host_measures_its_running_software(tmp_path: Path) -> None:
     assert {"agent.program", "agent.runtime", "boot.id", "firmware", "kernel", "os.release"} < set(before)
 
 
-def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
+def signed_statement(key_file: Path) -> nodelink_pb2.AttestationStatement:
     statement = nodelink_pb2.AttestationStatement(nonce=b"\x01" * 32)
     statement.time.seconds, statement.time.nanos = 1_800_000_000, 5
     for register in (Register("a", ()), Register("b", (RegisterPart("x", b"\x01" * 32),))):
@@ -99,22 +99,22 @@ def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
 
 
 def test_controller_verifies_statements_signed_by_the_agent(tmp_path: Path) -> None:
-    said = verify_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
+    said = verify_statement(signed_statement(tmp_path / "key"), SPEAKER, Ed25519Verifier())
     assert list(said.registers) == ["a", "b"]
     assert said.get_parts("b") == [("x", "sha256:" + "01" * 32)]
 
 
 def test_key_is_created_once_with_owner_only_permissions(tmp_path: Path) -> None:
     file = tmp_path / "state" / "attestation.key"
-    first, second = signed(file), signed(file)
+    first, second = signed_statement(file), signed_statement(file)
     assert first.public_key == second.public_key
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     file.unlink()
-    assert signed(file).public_key != first.public_key
+    assert signed_statement(file).public_key != first.public_key
 
 
 def test_unusable_key_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "attestation.key"
     file.write_bytes(b"short")
     with pytest.raises(StateUnavailable, match="attestation key"):
-        signed(file)
+        signed_statement(file)

@@ -17,8 +17,8 @@ from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
-from tests.support.builders.certificates import CertificateTree, authority_below
-from tests.unit.node.made_up import NODE, command
+from tests.support.builders.certificates import CertificateTree, create_child_ca
+from tests.unit.node.made_up import NODE, command_frame
 from tests.unit.node.scripted_controller import fence
 
 Response = nodelink_pb2.ConnectResponse
@@ -44,7 +44,7 @@ class Stream:
         return self
 
     def command(self, command_id: str) -> Response:
-        return self.controller.seal(Response(fence=FENCE, command=command(command_id)))
+        return self.controller.seal(Response(fence=FENCE, command=command_frame(command_id)))
 
 
 def test_controller_frames_are_accepted(certificate_tree: CertificateTree) -> None:
@@ -53,7 +53,7 @@ def test_controller_frames_are_accepted(certificate_tree: CertificateTree) -> No
         Response(fence=FENCE, welcome={"domain": ZONE}),
         Response(heartbeat_ack={"ping_ms": 1}),
         Response(heartbeat_ack={"ping_ms": 2, "nonce": b"n"}),
-        Response(fence=FENCE, command=command("c")),
+        Response(fence=FENCE, command=command_frame("c")),
     ):
         assert stream.node.open(stream.controller.seal(frame)) == frame
 
@@ -65,13 +65,13 @@ def test_plain_heartbeat_ack_needs_no_authentication(certificate_tree: Certifica
 
 def test_controller_certified_by_a_successor_ca_is_trusted(certificate_tree: CertificateTree) -> None:
     tree = certificate_tree
-    successor = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
+    successor = create_child_ca(tree.authorities["region-a"], ZONE, tree.made_at)
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
 
 
 def test_controller_certified_by_a_replaced_ca_is_rejected(certificate_tree: CertificateTree) -> None:
     tree = certificate_tree
-    replacement = authority_below(tree.authorities["region-a"], ZONE, tree.made_at, generation=1)
+    replacement = create_child_ca(tree.authorities["region-a"], ZONE, tree.made_at, generation=1)
     stream = Stream(tree)
     node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE, authority=replacement).read())
     node.add_exchange_key(stream.hello)
@@ -93,16 +93,16 @@ def relay_with_the_controllers_chain(tree: CertificateTree) -> Credentials:
     return replace(tree.controller(ZONE).read(), key=relay(tree).key)
 
 
-def sibling(tree: CertificateTree) -> Credentials:
+def sibling_credentials(tree: CertificateTree) -> Credentials:
     return tree.leaf("edge-zone-a2", Kind.CONTROLLER, CONTROLLER).read()
 
 
 def namesake_below_a_sibling(tree: CertificateTree) -> Credentials:
-    namesake = authority_below(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
+    namesake = create_child_ca(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
     return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=namesake).read()
 
 
-def expired(tree: CertificateTree) -> Credentials:
+def expired_credentials(tree: CertificateTree) -> Credentials:
     made_at, lifetime = tree.made_at - timedelta(minutes=2), timedelta(minutes=1)
     return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=made_at, lifetime=lifetime).read()
 
@@ -116,9 +116,9 @@ def another_controller(tree: CertificateTree) -> Credentials:
     [
         (relay, "came from relay:"),
         (relay_with_the_controllers_chain, "not signed by"),
-        (sibling, "not from the controller of global > region-a > edge-zone-a1"),
+        (sibling_credentials, "not from the controller of global > region-a > edge-zone-a1"),
         (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not from"),
-        (expired, "the certificate expired at"),
+        (expired_credentials, "the certificate expired at"),
         (another_controller, "another controller's fencing token"),
     ],
 )
@@ -149,19 +149,19 @@ def test_a_hello_with_an_unusable_key_is_rejected(certificate_tree: CertificateT
         Sealer(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
 
 
-def changed(stream: Stream, other: Stream) -> Response:
+def altered_frame(stream: Stream, other: Stream) -> Response:
     frame = stream.command("aaaa")
     frame.sealed.frame = frame.sealed.frame.replace(b"aaaa", b"bbbb")
     return frame
 
 
-def repeated(stream: Stream, other: Stream) -> Response:
+def repeated_frame(stream: Stream, other: Stream) -> Response:
     frame = stream.command("c")
     stream.node.open(frame)
     return frame
 
 
-def overtaking(stream: Stream, other: Stream) -> Response:
+def reordered_frame(stream: Stream, other: Stream) -> Response:
     stream.command("first")
     return stream.command("second")
 
@@ -174,7 +174,7 @@ def second_challenge(stream: Stream, other: Stream) -> Response:
     return Sealer(stream.signer, stream.hello, CHALLENGE).challenge
 
 
-@pytest.mark.parametrize("forge", [changed, repeated, overtaking, of_another_stream, second_challenge])
+@pytest.mark.parametrize("forge", [altered_frame, repeated_frame, reordered_frame, of_another_stream, second_challenge])
 def test_authenticated_frame_cannot_be_modified_or_reordered(
     certificate_tree: CertificateTree, forge: Callable[[Stream, Stream], Response]
 ) -> None:

@@ -11,15 +11,15 @@ from souverix.node.storage.backlog import NUMBERING_BATCH, Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from tests.support.builders.components import app_state
-from tests.unit.node.made_up import NODE, database, inventory_report, state_report
+from tests.unit.node.made_up import NODE, inventory_report, open_database, state_report
 
 
 def backlog(path: Path, max_reports: int = 100, max_chunk_bytes: int = 1000) -> Backlog:
-    store = database(path)
+    store = open_database(path)
     return Backlog(store, AgentIdentity(store, NODE), max_reports, max_chunk_bytes)
 
 
-def drained(kept: Backlog) -> list[tuple[int, str]]:
+def drain_backlog(kept: Backlog) -> list[tuple[int, str]]:
     """All that waits, as (number, what it says), sent and acknowledged one by one."""
     found = []
     while (report := kept.next_after(kept.acknowledged)) is not None:
@@ -35,7 +35,7 @@ def test_reports_are_ordered_with_contiguous_sequence_numbers(tmp_path: Path) ->
     for number in range(count):
         kept.append(state_report(f"v{number}"), {})
     assert (kept.waiting, kept.oldest) == (count, 1)
-    assert drained(kept) == [(number + 1, f"v{number}") for number in range(count)]
+    assert drain_backlog(kept) == [(number + 1, f"v{number}") for number in range(count)]
     assert (kept.waiting, kept.oldest, kept.acknowledged) == (0, 0, count)
 
 
@@ -48,12 +48,12 @@ def test_everything_survives_a_restart(tmp_path: Path) -> None:
     before.acknowledge(1)
     source = AgentIdentity(state.database, NODE).source
     state.close()
-    store = database(tmp_path)
+    store = open_database(tmp_path)
     after = Backlog(store, AgentIdentity(store, NODE))
     assert AgentIdentity(store, NODE).source == source
     assert (after.waiting, after.acknowledged, after.oldest) == (2, 1, 2)
     after.append(state_report("v3"), {})
-    assert drained(after) == [(2, "v1"), (3, "v2"), (4, "v3")]
+    assert drain_backlog(after) == [(2, "v1"), (3, "v2"), (4, "v3")]
 
 
 def test_a_report_sent_twice_keeps_its_number(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_full_backlog_drops_superseded_telemetry_first_and_counts_it(tmp_path: P
         kept.append(inventory_report(f"h{number}"), {})
     kept.append(state_report("v1"), {})
     assert (kept.waiting, kept.superseded) == (4, 2)
-    assert drained(kept) == [(1, "v0"), (2, "h2"), (3, "h3"), (4, "v1")]
+    assert drain_backlog(kept) == [(1, "v0"), (2, "h2"), (3, "h3"), (4, "v1")]
 
 
 def test_a_full_backlog_always_keeps_the_newest_of_each_kind(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_a_full_backlog_always_keeps_the_newest_of_each_kind(tmp_path: Path) -> 
     for number in range(5):
         kept.append(inventory_report(f"h{number}"), {})
         kept.append(state_report(f"v{number}"), {})
-    assert drained(kept) == [(1, "h4"), (2, "v4")]
+    assert drain_backlog(kept) == [(1, "h4"), (2, "v4")]
     assert kept.superseded == 8
 
 
@@ -91,7 +91,7 @@ def test_numbered_report_is_never_dropped(tmp_path: Path) -> None:
     assert kept.next_after(0) is not None
     for number in range(3, 8):
         kept.append(inventory_report(f"h{number}"), {})
-    assert drained(kept) == [(1, "h0"), (2, "h1"), (3, "h2"), (4, "h7")]
+    assert drain_backlog(kept) == [(1, "h0"), (2, "h1"), (3, "h2"), (4, "h7")]
 
 
 def test_chunks_are_retained_while_a_report_references_them(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_chunks_are_bounded_in_bytes(tmp_path: Path) -> None:
 
 
 def test_reset_renumbers_pending_reports_under_a_new_source(tmp_path: Path) -> None:
-    store = database(tmp_path)
+    store = open_database(tmp_path)
     identity = AgentIdentity(store, NODE)
     kept = Backlog(store, identity)
     source = identity.source
@@ -126,17 +126,17 @@ def test_reset_renumbers_pending_reports_under_a_new_source(tmp_path: Path) -> N
     kept.reset_sequence()
     assert identity.source != source
     assert AgentIdentity(store, NODE).source == identity.source
-    assert drained(kept) == [(1, "v1"), (2, "v2")]
+    assert drain_backlog(kept) == [(1, "v1"), (2, "v2")]
 
 
 def test_nodes_sharing_a_file_do_not_see_each_other(tmp_path: Path) -> None:
-    store = database(tmp_path)
+    store = open_database(tmp_path)
     one, two = (Backlog(store, AgentIdentity(store, node)) for node in ("one", "two"))
     one.append(inventory_report("of-one"), {"d": b"shared"})
     two.append(inventory_report("of-two"), {"d": b"shared"})
-    assert drained(one) == [(1, "of-one")]
+    assert drain_backlog(one) == [(1, "of-one")]
     assert (one.get_chunk("d"), two.get_chunk("d")) == (None, b"shared")
-    assert drained(two) == [(1, "of-two")]
+    assert drain_backlog(two) == [(1, "of-two")]
 
 
 def test_disk_space_is_reclaimed_when_all_reports_are_acknowledged(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_disk_space_is_reclaimed_when_all_reports_are_acknowledged(tmp_path: Pat
     kept.acknowledge(last)
     assert held() < 1 << 20
     kept.append(state_report("v1"), {})
-    assert drained(kept) == [(last + 1, "v1")]
+    assert drain_backlog(kept) == [(last + 1, "v1")]
 
 
 def test_corrupt_report_is_identified_and_never_skipped(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree, create_child_ca
 from tests.support.clock import Clock
 
 ZONE = f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
@@ -85,13 +85,13 @@ def test_relay_accepts_only_agents_from_its_own_domain(certificate_tree: Certifi
     for domain in ("edge-zone-a2", "region-a"):
         assert "not global > region-a > edge-zone-a1" in result(domain, "n1")
     sibling = certificate_tree.authorities["edge-zone-a2"]
-    false = authority_below(sibling, "edge-zone-a1", certificate_tree.made_at)
+    false = create_child_ca(sibling, "edge-zone-a1", certificate_tree.made_at)
     assert "was issued under" in result("edge-zone-a1", "n1", authority=false)
-    successor = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at)
+    successor = create_child_ca(certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at)
     assert result("edge-zone-a1", "n1", authority=successor) == ""
     stranger = new_root(new_tls_key(), TRUST_DOMAIN, "global", certificate_tree.made_at)
     for domain in ("global", "region-a", "edge-zone-a1"):
-        stranger = authority_below(stranger, domain, certificate_tree.made_at)
+        stranger = create_child_ca(stranger, domain, certificate_tree.made_at)
     alien = certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", authority=stranger)
     write_roots(alien.roots.parent, stranger.certificates[-1:])
     assert "no chain to a trusted root" in relay.check_agent(Shown(alien.read()), "n1")

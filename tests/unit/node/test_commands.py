@@ -20,17 +20,17 @@ from souverix.node.work.collected_logs import CollectedLogs
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.support.builders.components import app_state
 from tests.support.clock import Clock
-from tests.unit.node.command_desk import Desk
-from tests.unit.node.command_desk import desk as desk
-from tests.unit.node.made_up import NOW_US, command, configuring
+from tests.unit.node.command_desk import CommandHarness
+from tests.unit.node.command_desk import harness as harness
+from tests.unit.node.made_up import NOW_US, command_frame, config_only_spec
 from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
 def apply(document: dict[str, Any] | None, name: str = "app") -> nodelink_pb2.CommandFrame:
-    action = action_pb2.ResolvedConfig() if document is None else configuring(document, name)
-    return command("c", apply_config=action)
+    action = action_pb2.ResolvedConfig() if document is None else config_only_spec(document, name)
+    return command_frame("c", apply_config=action)
 
 
 def nested(depth: int) -> dict[str, Any]:
@@ -40,12 +40,12 @@ def nested(depth: int) -> dict[str, Any]:
     return document
 
 
-async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(desk: Desk) -> None:
+async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(harness: CommandHarness) -> None:
     a_year_ago_us = NOW_US - 365 * 86_400_000_000
-    in_time = command("c", expire_us=a_year_ago_us)
-    assert (await desk.result_of(in_time)).state == command_pb2.DELIVERY_STATE_SUCCEEDED
-    late = command("late", expire_us=a_year_ago_us, left_us=-1)
-    assert (await desk.result_of(late)).state == command_pb2.DELIVERY_STATE_EXPIRED
+    in_time = command_frame("c", expire_us=a_year_ago_us)
+    assert (await harness.result_of(in_time)).state == command_pb2.DELIVERY_STATE_SUCCEEDED
+    late = command_frame("late", expire_us=a_year_ago_us, left_us=-1)
+    assert (await harness.result_of(late)).state == command_pb2.DELIVERY_STATE_EXPIRED
 
 
 @pytest.mark.parametrize(
@@ -57,150 +57,152 @@ async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(desk: Desk) ->
         (apply({"a": float("nan")}), "nan is not representable"),
         (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
         (apply(nested(17)), "nested deeper"),
-        (command("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
-        (command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)), "at most 128 bytes"),
-        (command("c", expire_us=0, left_us=0), "requires a valid send_time"),
+        (command_frame("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
+        (command_frame("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)), "at most 128 bytes"),
+        (command_frame("c", expire_us=0, left_us=0), "requires a valid send_time"),
     ],
     ids=["no-document", "path", "hidden", "nan", "large", "deep", "long-ping", "long-policy", "no-expiry"],
 )
 async def test_unsupported_command_is_rejected_with_a_reason(
-    desk: Desk, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
+    harness: CommandHarness, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
 ) -> None:
-    result = await desk.result_of(frame)
+    result = await harness.result_of(frame)
     assert result.state == REJECTED
     assert error in result.error_message
     assert not (tmp_path / "config").exists()
 
 
-async def test_document_at_the_maximum_depth_is_stored(desk: Desk) -> None:
-    result = await desk.result_of(apply(nested(16)))
+async def test_document_at_the_maximum_depth_is_stored(harness: CommandHarness) -> None:
+    result = await harness.result_of(apply(nested(16)))
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
 
 
-async def test_source_policy_stays_active_until_the_document_is_replaced(desk: Desk) -> None:
+async def test_source_policy_stays_active_until_the_document_is_replaced(harness: CommandHarness) -> None:
     frame = apply({"a": 1})
     frame.action.apply_config.policy = "base"
     frame.action.apply_config.policy_version = "v2.1"
-    result = await desk.result_of(frame)
+    result = await harness.result_of(frame)
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
     assert (result.output["policy"], result.output["policy_version"]) == ("base", "v2.1")
-    assert desk.reported().policy == "base"
-    assert desk.reported().policy_version == "v2.1"
+    assert harness.reported().policy == "base"
+    assert harness.reported().policy_version == "v2.1"
 
-    only = command("p", apply_config=action_pb2.ResolvedConfig(policy="night"))
-    await desk.result_of(only)
-    assert (desk.reported().policy, desk.reported().policy_version) == ("night", "")
-    assert app_state(desk.reported()).configuration["a"] == 1
-    assert desk.reported().HasField("last_applied_time")
+    only = command_frame("p", apply_config=action_pb2.ResolvedConfig(policy="night"))
+    await harness.result_of(only)
+    assert (harness.reported().policy, harness.reported().policy_version) == ("night", "")
+    assert app_state(harness.reported()).configuration["a"] == 1
+    assert harness.reported().HasField("last_applied_time")
 
-    await desk.result_of(command("d", apply_config=apply({"a": 2}).action.apply_config))
-    assert desk.reported().policy == ""
+    await harness.result_of(command_frame("d", apply_config=apply({"a": 2}).action.apply_config))
+    assert harness.reported().policy == ""
 
 
-async def test_node_reports_when_no_policy_applies(desk: Desk) -> None:
+async def test_node_reports_when_no_policy_applies(harness: CommandHarness) -> None:
     action = action_pb2.ResolvedRepair()
-    result = await desk.result_of(command("c", apply_desired_state=action))
+    result = await harness.result_of(command_frame("c", apply_desired_state=action))
     assert result.state == REJECTED
     assert "this node has no desired state" in result.error_message
 
 
-async def test_disk_error_fails_the_command(desk: Desk, tmp_path: Path) -> None:
+async def test_disk_error_fails_the_command(harness: CommandHarness, tmp_path: Path) -> None:
     (tmp_path / "config").write_text("in the way")
-    result = await desk.result_of(apply({"a": 1}))
+    result = await harness.result_of(apply({"a": 1}))
     assert result.state == command_pb2.DELIVERY_STATE_FAILED
     assert "cannot write" in result.error_message
 
 
-def test_cancel_affects_only_queued_commands(desk: Desk) -> None:
+def test_cancel_affects_only_queued_commands(harness: CommandHarness) -> None:
     for name in ("waits", "runs"):
-        desk.commands.receive(command(name))
-    desk.ledger.mark_running("runs")
+        harness.commands.receive(command_frame(name))
+    harness.ledger.mark_running("runs")
     for name in ("waits", "runs", "unknown"):
-        desk.commands.cancel(name)
-    assert desk.finished == ["waits"]
-    result = desk.ledger.result("waits")
+        harness.commands.cancel(name)
+    assert harness.finished == ["waits"]
+    result = harness.ledger.result("waits")
     assert result is not None
     assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
-    assert desk.ledger.result("runs") is None
+    assert harness.ledger.result("runs") is None
 
 
-def test_duplicate_of_a_queued_command_is_ignored(desk: Desk) -> None:
-    desk.commands.receive(command("c"))
-    desk.commands.receive(command("c"))
-    assert desk.ledger.count_unfinished() == 1
-    assert desk.finished == []
+def test_duplicate_of_a_queued_command_is_ignored(harness: CommandHarness) -> None:
+    harness.commands.receive(command_frame("c"))
+    harness.commands.receive(command_frame("c"))
+    assert harness.ledger.count_unfinished() == 1
+    assert harness.finished == []
 
 
-def test_too_many_concurrent_commands_are_rejected(desk: Desk) -> None:
+def test_too_many_concurrent_commands_are_rejected(harness: CommandHarness) -> None:
     for number in range(MAX_UNFINISHED_COMMANDS + 1):
-        desk.commands.receive(command(f"c{number}"))
-    assert desk.finished == [f"c{MAX_UNFINISHED_COMMANDS}"]
-    result = desk.ledger.result(f"c{MAX_UNFINISHED_COMMANDS}")
+        harness.commands.receive(command_frame(f"c{number}"))
+    assert harness.finished == [f"c{MAX_UNFINISHED_COMMANDS}"]
+    result = harness.ledger.result(f"c{MAX_UNFINISHED_COMMANDS}")
     assert result is not None
     assert result.state == REJECTED
 
 
-def test_command_without_a_valid_id_is_skipped(desk: Desk) -> None:
-    desk.commands.receive(command(""))
-    desk.commands.receive(command("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
-    assert desk.ledger.count_unfinished() == 0
+def test_command_without_a_valid_id_is_skipped(harness: CommandHarness) -> None:
+    harness.commands.receive(command_frame(""))
+    harness.commands.receive(command_frame("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
+    assert harness.ledger.count_unfinished() == 0
 
 
-async def test_a_command_cannot_change_a_version(desk: Desk) -> None:
+async def test_a_command_cannot_change_a_version(harness: CommandHarness) -> None:
     wanted = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(target_version="2.0")})
-    result = await desk.result_of(command("c", apply_config=wanted))
+    result = await harness.result_of(command_frame("c", apply_config=wanted))
     assert result.state == REJECTED
     assert "cannot change a component's version" in result.error_message
 
 
-async def test_slow_step_does_not_block_other_commands(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_step_does_not_block_other_commands(
+    harness: CommandHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     end = asyncio.Event()
 
     async def take_long(step: lifecycle_pb2.DecommissionStep) -> dict[str, Any]:
         await end.wait()
         return {"program": "drain"}
 
-    monkeypatch.setattr(desk.commands.workers.decommission_hooks, "complete", take_long)
-    async with desk.working():
-        desk.commands.receive(command("long", complete_step=command_pb2.CompleteStep()))
-        desk.commands.receive(command("ping"))
-        await until(lambda: desk.finished == ["ping"])
+    monkeypatch.setattr(harness.commands.workers.decommission_hooks, "complete", take_long)
+    async with harness.working():
+        harness.commands.receive(command_frame("long", complete_step=command_pb2.CompleteStep()))
+        harness.commands.receive(command_frame("ping"))
+        await until(lambda: harness.finished == ["ping"])
         end.set()
-        await until(lambda: desk.finished == ["ping", "long"])
+        await until(lambda: harness.finished == ["ping", "long"])
 
 
-async def test_node_cannot_be_wiped_by_a_command(desk: Desk) -> None:
+async def test_node_cannot_be_wiped_by_a_command(harness: CommandHarness) -> None:
     step = lifecycle_pb2.DECOMMISSION_STEP_WIPED
-    result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=step)))
+    result = await harness.result_of(command_frame("c", complete_step=command_pb2.CompleteStep(step=step)))
     assert result.state == REJECTED
     assert "cannot be wiped by a command" in result.error_message
 
 
-async def test_step_without_a_hook_is_rejected(desk: Desk) -> None:
-    result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
+async def test_step_without_a_hook_is_rejected(harness: CommandHarness) -> None:
+    result = await harness.result_of(command_frame("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
     assert result.state == REJECTED
     assert "perform the step manually" in result.error_message
 
 
-async def test_a_script_that_the_owner_has_not_allowed_is_rejected(desk: Desk) -> None:
+async def test_a_script_that_the_owner_has_not_allowed_is_rejected(harness: CommandHarness) -> None:
     script = command_pb2.RunScript(script="/bin/rm")
-    result = await desk.result_of(command("c", run_script=script))
+    result = await harness.result_of(command_frame("c", run_script=script))
     assert result.state == REJECTED
     assert "script '/bin/rm' is not allowed on this node (allowed: clean)" in result.error_message
 
 
-async def test_log_tail_is_stored_as_an_inventory_blob(desk: Desk) -> None:
-    desk.log.write_bytes(b"old" + b"x" * MAX_LOG_BYTES)
-    result = await desk.result_of(command("c", collect_logs=command_pb2.CollectLogs()))
+async def test_log_tail_is_stored_as_an_inventory_blob(harness: CommandHarness) -> None:
+    harness.log.write_bytes(b"old" + b"x" * MAX_LOG_BYTES)
+    result = await harness.result_of(command_frame("c", collect_logs=command_pb2.CollectLogs()))
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
-    report = desk.backlog.next_after(0)
+    report = harness.backlog.next_after(0)
     assert report is not None
     [blob] = [each for each in report.inventory.blobs if each.name == "logs"]
     assert (blob.digest, blob.size_bytes) == (result.output["digest"], result.output["size_bytes"])
-    archive = b"".join(desk.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
+    archive = b"".join(harness.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         [entry] = tar.getmembers()
-        assert entry.name == str(desk.log).lstrip("/")
+        assert entry.name == str(harness.log).lstrip("/")
         assert entry.size == MAX_LOG_BYTES
 
 
@@ -209,17 +211,17 @@ async def test_log_collection_is_rejected_if_no_logs_are_configured(tmp_path: Pa
         CollectedLogs([], tmp_path).collect()
 
 
-async def test_restart_records_a_result_and_is_not_repeated(desk: Desk) -> None:
-    frame = command("c", restart=command_pb2.Restart())
-    result = await desk.result_of(frame)
+async def test_restart_records_a_result_and_is_not_repeated(harness: CommandHarness) -> None:
+    frame = command_frame("c", restart=command_pb2.Restart())
+    result = await harness.result_of(frame)
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED
-    desk.commands.recover()
-    assert await desk.result_of(frame) == result
-    assert desk.restarts == 1
+    harness.commands.recover()
+    assert await harness.result_of(frame) == result
+    assert harness.restarts == 1
 
 
-async def test_only_known_components_can_be_restarted(desk: Desk) -> None:
-    result = await desk.result_of(command("c", restart=command_pb2.Restart(component="modem")))
+async def test_only_known_components_can_be_restarted(harness: CommandHarness) -> None:
+    result = await harness.result_of(command_frame("c", restart=command_pb2.Restart(component="modem")))
     assert result.state == REJECTED
     assert result.error_message == "this node has no component 'modem' (available: none)"
 
@@ -228,26 +230,26 @@ async def test_only_known_components_can_be_restarted(desk: Desk) -> None:
     "fault", [("record", {"side_effect": DiskUnwritable("full")}), ("has_capacity", {"return_value": False})]
 )
 async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_cancels(
-    desk: Desk, clock: Clock, fault: tuple[str, dict[str, Any]]
+    harness: CommandHarness, clock: Clock, fault: tuple[str, dict[str, Any]]
 ) -> None:
-    async with desk.working():
-        with patch.object(desk.ledger, fault[0], **fault[1]):
+    async with harness.working():
+        with patch.object(harness.ledger, fault[0], **fault[1]):
             for command_id in ("first", "cancelled", "first", "last"):
-                desk.commands.receive(command(command_id))
-            desk.commands.cancel("cancelled")
+                harness.commands.receive(command_frame(command_id))
+            harness.commands.cancel("cancelled")
             await clock.advance(seconds=10)
-            assert desk.finished == []
-        await until(lambda: len(desk.finished) == 3)
-    assert desk.finished == ["cancelled", "first", "last"]
-    result = desk.ledger.result("cancelled")
+            assert harness.finished == []
+        await until(lambda: len(harness.finished) == 3)
+    assert harness.finished == ["cancelled", "first", "last"]
+    result = harness.ledger.result("cancelled")
     assert result is not None
     assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
 
 
-def test_too_many_unrecorded_commands_close_the_stream(desk: Desk) -> None:
-    with patch.object(desk.ledger, "record", side_effect=DiskUnwritable("full")):
-        desk.commands.receive(command("expired", left_us=0))
+def test_too_many_unrecorded_commands_close_the_stream(harness: CommandHarness) -> None:
+    with patch.object(harness.ledger, "record", side_effect=DiskUnwritable("full")):
+        harness.commands.receive(command_frame("expired", left_us=0))
         for number in range(MAX_UNFINISHED_COMMANDS):
-            desk.commands.receive(command(str(number)))
+            harness.commands.receive(command_frame(str(number)))
         with pytest.raises(StateUnavailable, match=r"waiting to be written to disk .*: full"):
-            desk.commands.receive(command("one more"))
+            harness.commands.receive(command_frame("one more"))

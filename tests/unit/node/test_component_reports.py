@@ -34,7 +34,7 @@ def _updated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Components, "_is_updater_running", lambda self: True)
 
 
-def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
+def describe_state(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
     state = node_pb2.ActualState()
     state.runtime.health = host
     known.describe(state)
@@ -56,7 +56,7 @@ def test_node_health_is_the_worst_of_host_and_component_health(
     tmp_path: Path, host: node_pb2.RuntimeHealth, gateway: str, expected: node_pb2.RuntimeHealth
 ) -> None:
     known = components(tmp_path, gateway=Measurement(version="1", health=gateway))
-    state = described(known, host)
+    state = describe_state(known, host)
     assert (state.runtime.health, state.components[0].version) == (expected, "1")
 
 
@@ -64,7 +64,7 @@ def test_node_health_is_the_worst_of_host_and_component_health(
 def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
     gateway, modem = (Measurement(version="1", config='{"a":1}'), Measurement(version="7", config='{"b":2}'))
 
-    state = described(components(tmp_path, gateway=gateway, modem=modem), OK)
+    state = describe_state(components(tmp_path, gateway=gateway, modem=modem), OK)
 
     assert [(each.name, each.version, dict(each.configuration)) for each in state.components] == [
         ("gateway", "1", {"a": 1}),
@@ -73,7 +73,7 @@ def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -
 
 
 def test_health_is_unknown_without_the_updater_service(tmp_path: Path) -> None:
-    state = described(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
+    state = describe_state(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
     assert (state.runtime.health, state.runtime.health_reason) == (
         UNKNOWN,
         "gateway: the updater service is not running",
@@ -86,14 +86,14 @@ async def test_health_is_reported_as_unknown_when_inspections_stop(tmp_path: Pat
     known, changed = components(tmp_path, gateway=healthy), asyncio.Event()
     write_record(directory, ComponentRecord(measured=healthy, health_ttl_s=90))
     (directory / HEARTBEAT_FILE).touch()
-    assert described(known, OK).runtime.health == OK
+    assert describe_state(known, OK).runtime.health == OK
 
     async with asyncio.timeout(95):
         await known.run(changed, changed.set, lambda name, update: None)
-    assert described(known, OK).runtime.health == UNKNOWN
+    assert describe_state(known, OK).runtime.health == UNKNOWN
 
     os.utime(directory / HEARTBEAT_FILE, (1, 1))  # A heartbeat counts even if the clock was set back.
-    assert described(known, OK).runtime.health == OK
+    assert describe_state(known, OK).runtime.health == OK
 
 
 def test_persistent_target_is_stored_with_a_commands_target(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_update_waiting_for_content_is_reported(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
     known.pending_updates["gateway"] = Update(target=target, previous=Target(), reason="the link is closed")
-    [update] = described(known, OK).components[0].updates
+    [update] = describe_state(known, OK).components[0].updates
     told = (update.version, update.state, update.reason)
     assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
 

@@ -11,12 +11,12 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.documents import Json, sha256_digest
 from souverix.trust.secret_values import encrypt_secret
-from tests.unit.node.made_up import NODE, NOW_US, database
+from tests.unit.node.made_up import NODE, NOW_US, open_database
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> ConfigurationStore:
-    kept = database(tmp_path)
+    kept = open_database(tmp_path)
     AgentIdentity(kept, NODE)
     return ConfigurationStore(tmp_path / "config", kept, NODE)
 

@@ -32,7 +32,7 @@ def frame(**kind: Any) -> nodelink_pb2.ConnectResponse:
     return nodelink_pb2.ConnectResponse(fence=fence(), **kind)
 
 
-def dialled() -> Link:
+def dialled_link() -> Link:
     link = Link(DialPlan(["a"], lambda: 0.0), fence(), heartbeat_s=5.0)
     link.tick(0.0)
     link.record_sent(SendHello(), 0.0)
@@ -40,7 +40,7 @@ def dialled() -> Link:
 
 
 def welcomed_after(round_trip_s: float) -> Link:
-    link = dialled()
+    link = dialled_link()
     link.receive(frame(challenge={}), 0.0)
     link.record_sent(SendProof("c", b""), 0.0)
     link.receive(frame(welcome={"silence_limit": duration(LIMIT_S)}), round_trip_s)
@@ -78,7 +78,7 @@ def test_relay_keepalives_cannot_extend_the_confirmation_timeout_on_a_slow_link(
 
 @pytest.mark.parametrize(("took_s", "bytes_per_s"), [(0.02, 1e6), (4.0, 4_000), (20.0, 1_000)])
 def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(took_s: float, bytes_per_s: float) -> None:
-    link = dialled()
+    link = dialled_link()
     link.receive(frame(custody_offer={}), took_s)
     [batch] = link.sendable(took_s)
     assert isinstance(batch, SendReplayChunk)
@@ -88,7 +88,7 @@ def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(took_s: floa
 
 @pytest.mark.parametrize(("large", "overtaking"), [(SendChunk("d"), SendResult("c")), (SendReport(0), None)])
 def test_result_can_overtake_a_chunk_but_not_a_report(large: Send, overtaking: Send | None) -> None:
-    link = dialled()
+    link = dialled_link()
     link.receive(frame(welcome={"resumption": {}}), 0.0)
     link.receive(frame(want_values={"digests": ["d"]}), 0.0)
     link.record_sent(large, 0.0)

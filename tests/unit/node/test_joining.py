@@ -20,7 +20,7 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind
-from tests.support.builders.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, create_child_ca
 
 TOKEN = f"global.t1.{'0' * 64}"
 ZONE = "edge-zone-a1"
@@ -64,7 +64,7 @@ async def test_invalid_token_is_reported_before_connecting(tmp_path: Path) -> No
 
 def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
     """A certificate of a domain that a sibling of ZONE has named ZONE, too."""
-    namesake = authority_below(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
+    namesake = create_child_ca(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
     return tree.leaf(ZONE, kind, name, authority=namesake)
 
 
@@ -78,7 +78,7 @@ def test_renewed_certificate_from_another_domain_with_the_same_name_is_rejected(
         verify_issued_certificate(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
 
 
-class Wiping(join_pb2_grpc.JoinServiceServicer):
+class WipingListener(join_pb2_grpc.JoinServiceServicer):
     """An enrollment listener that orders every machine to wipe itself."""
 
     def __init__(self, held: ReloadedCredentials) -> None:
@@ -100,7 +100,7 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: 
         "namesake": of_a_namesake(certificate_tree, Kind.CONTROLLER, f"{ZONE}-control"),
     }
     held, listener = ReloadedCredentials(files[server]), grpc.aio.server()
-    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(held), listener)
+    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(held), listener)
     tls = ListenerTls(held, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
@@ -118,7 +118,7 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: 
 async def test_certificate_renewal_after_the_handshake_is_a_retryable_error(certificate_tree: CertificateTree) -> None:
     old = ReloadedCredentials(certificate_tree.leaf(ZONE, Kind.CONTROLLER, "old"))
     renewed, listener = ReloadedCredentials(certificate_tree.controller(ZONE)), grpc.aio.server()
-    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(renewed), listener)
+    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(renewed), listener)
     tls = ListenerTls(old, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()

@@ -7,7 +7,7 @@ import pytest
 from souverix.node.clock import US_PER_S
 from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, build_result
 from souverix.v1 import command_pb2
-from tests.unit.node.made_up import LATER_US, NODE, NOW_US, command, database
+from tests.unit.node.made_up import LATER_US, NODE, NOW_US, command_frame, open_database
 
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 PURGED_FROM_US = LATER_US + PURGE_SKEW_S * US_PER_S + 1
@@ -15,12 +15,12 @@ PURGED_FROM_US = LATER_US + PURGE_SKEW_S * US_PER_S + 1
 
 @pytest.fixture
 def ledger(tmp_path: Path) -> Ledger:
-    return Ledger(database(tmp_path), NODE)
+    return Ledger(open_database(tmp_path), NODE)
 
 
 def record(ledger: Ledger, *command_ids: str) -> None:
     for command_id in command_ids:
-        ledger.record(command(command_id), NOW_US, LATER_US)
+        ledger.record(command_frame(command_id), NOW_US, LATER_US)
 
 
 def finish(ledger: Ledger, command_id: str) -> None:
@@ -32,7 +32,7 @@ def test_commands_are_queued_in_arrival_order(ledger: Ledger) -> None:
     record(ledger, "b", "a")
     first = ledger.next_pending()
     assert first is not None
-    assert (first.command_id, first.action, first.expire_us) == ("b", command("b").action, LATER_US)
+    assert (first.command_id, first.action, first.expire_us) == ("b", command_frame("b").action, LATER_US)
     finish(ledger, "b")
     second = ledger.next_pending()
     assert second is not None
@@ -86,7 +86,7 @@ def test_acknowledged_entries_are_removed_after_expiry_plus_skew(ledger: Ledger)
 
 
 def test_full_ledger_evicts_only_expired_entries(tmp_path: Path) -> None:
-    ledger = Ledger(database(tmp_path), NODE, max_entries=2)
+    ledger = Ledger(open_database(tmp_path), NODE, max_entries=2)
     record(ledger, "a", "b")
     finish(ledger, "a")
     assert not ledger.has_capacity(NOW_US)

@@ -8,7 +8,7 @@ from souverix.node.host.inventory import evaluate_health
 from souverix.node.host.linux_host import LinuxHost
 from souverix.v1 import node_pb2, observation_pb2
 from tests.support.small_disk import no_free_space
-from tests.unit.node.host_files import write
+from tests.unit.node.host_files import write_host_file
 
 
 @pytest.fixture
@@ -32,33 +32,33 @@ def test_processors_are_counted_by_socket_and_core(root: Path) -> None:
         f"physical id\t: {socket}\ncore id\t\t: {core}\n"
         for number, (socket, core) in enumerate([(0, 0), (0, 1), (1, 0), (1, 1), (0, 0), (0, 1)])
     ]
-    write(root, "proc/cpuinfo", "\n".join(processors))
+    write_host_file(root, "proc/cpuinfo", "\n".join(processors))
     cpu = LinuxHost(root).inventory().cpu
     assert (cpu.model, cpu.vendor, cpu.cores, cpu.logical_processors) == ("Model X", "Vendor", 4, 6)
 
 
 def test_processors_without_core_ids_are_counted_by_topology(root: Path) -> None:
-    write(root, "proc/cpuinfo", "processor : 0\nCPU implementer : 0x41\n\nprocessor : 1\n")
+    write_host_file(root, "proc/cpuinfo", "processor : 0\nCPU implementer : 0x41\n\nprocessor : 1\n")
     for number in range(2):
         topology = f"sys/devices/system/cpu/cpu{number}/topology"
-        write(root, f"{topology}/physical_package_id", "0\n")
-        write(root, f"{topology}/core_id", f"{number}\n")
+        write_host_file(root, f"{topology}/physical_package_id", "0\n")
+        write_host_file(root, f"{topology}/core_id", f"{number}\n")
     cpu = LinuxHost(root).inventory().cpu
     assert (cpu.vendor, cpu.cores, cpu.logical_processors) == ("0x41", 2, 2)
 
 
 def test_memory_kernel_hostname_and_times_are_read(root: Path) -> None:
-    write(root, "proc/meminfo", "MemTotal:       2048 kB\nMemFree: 1 kB\n")
-    write(root, "proc/stat", "cpu 1 2 3\nbtime 1700000000\n")
-    write(root, "proc/uptime", "12.5 20.0\n")
+    write_host_file(root, "proc/meminfo", "MemTotal:       2048 kB\nMemFree: 1 kB\n")
+    write_host_file(root, "proc/stat", "cpu 1 2 3\nbtime 1700000000\n")
+    write_host_file(root, "proc/uptime", "12.5 20.0\n")
     for name, content in {
         "ostype": "Linux\n",
         "osrelease": "6.1.0-18-amd64\n",
         "hostname": "edge-7\n",
         "arch": "riscv64\n",
     }.items():
-        write(root, f"proc/sys/kernel/{name}", content)
-    write(root, "etc/os-release", 'ID=debian\nNAME="Debian GNU/Linux"\nVERSION_ID="12"\n# no = x\n')
+        write_host_file(root, f"proc/sys/kernel/{name}", content)
+    write_host_file(root, "etc/os-release", 'ID=debian\nNAME="Debian GNU/Linux"\nVERSION_ID="12"\n# no = x\n')
     host = LinuxHost(root)
     inventory = host.inventory()
     assert inventory.memory_bytes == 2048 * 1024
@@ -70,12 +70,12 @@ def test_memory_kernel_hostname_and_times_are_read(root: Path) -> None:
 
 
 def test_only_physical_devices_are_listed_as_disks(root: Path) -> None:
-    write(root, "sys/block/loop0/size", "8\n")
-    write(root, "sys/block/sr0/size", "0\n")
-    write(root, "sys/block/sr0/device/model", "Drive\n")
-    write(root, "sys/block/nvme0n1/size", "1000\n")
-    write(root, "sys/block/nvme0n1/device/model", "Disk 1\n")
-    write(root, "sys/block/nvme0n1/device/serial", "S1  \n")
+    write_host_file(root, "sys/block/loop0/size", "8\n")
+    write_host_file(root, "sys/block/sr0/size", "0\n")
+    write_host_file(root, "sys/block/sr0/device/model", "Drive\n")
+    write_host_file(root, "sys/block/nvme0n1/size", "1000\n")
+    write_host_file(root, "sys/block/nvme0n1/device/model", "Disk 1\n")
+    write_host_file(root, "sys/block/nvme0n1/device/serial", "S1  \n")
     assert list(LinuxHost(root).inventory().disks) == [
         observation_pb2.Disk(device="nvme0n1", model="Disk 1", serial="S1", capacity_bytes=1000 * 512)
     ]
@@ -94,7 +94,7 @@ def test_only_storage_backed_file_systems_are_listed_without_duplicates(root: Pa
         "7 1 0:3 / /tmp rw - tmpfs tmpfs rw",
         "cut short",
     ]
-    write(root, "proc/self/mountinfo", "\n".join(mounts))
+    write_host_file(root, "proc/self/mountinfo", "\n".join(mounts))
     filesystems = LinuxHost(root).inventory().filesystems
     assert [(fs.mount_point, fs.source, fs.type) for fs in filesystems] == [
         ("/", "overlay", "overlay"),
@@ -115,7 +115,7 @@ def test_only_writable_file_systems_can_be_nearly_full(root: Path, image: str, m
         "4 2 254:3 / /boot ro - ext4 /dev/vda3 ro",
         f"5 2 254:4 /ostree/deploy/rhcos/var /var {mount_mode} - xfs /dev/vda4 rw",
     ]
-    write(root, "proc/self/mountinfo", "\n".join(mounts))
+    write_host_file(root, "proc/self/mountinfo", "\n".join(mounts))
 
     with no_free_space():
         health = evaluate_health(LinuxHost(root).inventory())
@@ -133,9 +133,9 @@ def test_a_file_system_that_an_error_made_read_only_is_still_checked(root: Path,
         "3 1 254:4 / /data rw,relatime - ext4 /dev/vdb ro,errors=remount-ro"
     )
     if is_confined:
-        write(root, "proc/1/mountinfo", mounts)
+        write_host_file(root, "proc/1/mountinfo", mounts)
         mounts = mounts.replace(" rw", " ro")
-    write(root, "proc/self/mountinfo", mounts)
+    write_host_file(root, "proc/self/mountinfo", mounts)
 
     with no_free_space():
         health = evaluate_health(LinuxHost(root).inventory())
@@ -144,12 +144,12 @@ def test_a_file_system_that_an_error_made_read_only_is_still_checked(root: Path,
 
 
 def test_accelerators_are_named_by_the_driver_or_by_the_bus(root: Path) -> None:
-    write(root, "proc/driver/nvidia/gpus/0000:01:00.0/information", "Model: \t NVIDIA A2\nIRQ: 1\n")
-    write(root, "sys/class/drm/card0/device/vendor", "0x10de\n")
-    write(root, "sys/class/drm/card1/device/vendor", "0x1002\n")
-    write(root, "sys/class/drm/card1/device/device", "0x73bf\n")
-    write(root, "sys/class/drm/card1/device/mem_info_vram_total", "1024\n")
-    write(root, "sys/class/drm/card1-HDMI-A-1/device/vendor", "0x1002\n")
+    write_host_file(root, "proc/driver/nvidia/gpus/0000:01:00.0/information", "Model: \t NVIDIA A2\nIRQ: 1\n")
+    write_host_file(root, "sys/class/drm/card0/device/vendor", "0x10de\n")
+    write_host_file(root, "sys/class/drm/card1/device/vendor", "0x1002\n")
+    write_host_file(root, "sys/class/drm/card1/device/device", "0x73bf\n")
+    write_host_file(root, "sys/class/drm/card1/device/mem_info_vram_total", "1024\n")
+    write_host_file(root, "sys/class/drm/card1-HDMI-A-1/device/vendor", "0x1002\n")
     assert list(LinuxHost(root).inventory().gpus) == [
         observation_pb2.Gpu(model="NVIDIA A2", vendor="NVIDIA"),
         observation_pb2.Gpu(model="PCI 1002:73bf", vendor="AMD", memory_bytes=1024),
@@ -157,13 +157,13 @@ def test_accelerators_are_named_by_the_driver_or_by_the_bus(root: Path) -> None:
 
 
 def test_hardware_comes_from_dmi_or_the_device_tree(root: Path) -> None:
-    write(root, "proc/device-tree/model", "Board 4\0")
-    write(root, "proc/device-tree/serial-number", "0001\0")
+    write_host_file(root, "proc/device-tree/model", "Board 4\0")
+    write_host_file(root, "proc/device-tree/serial-number", "0001\0")
     board = LinuxHost(root).hardware()
     assert board is not None
     assert (board.model, board.serial) == ("Board 4", "0001")
-    write(root, "sys/class/dmi/id/sys_vendor", "Manufacturer\n")
-    write(root, "sys/class/dmi/id/product_name", "Box\n")
+    write_host_file(root, "sys/class/dmi/id/sys_vendor", "Manufacturer\n")
+    write_host_file(root, "sys/class/dmi/id/product_name", "Box\n")
     box = LinuxHost(root).hardware()
     assert box is not None
     assert (box.manufacturer, box.model) == ("Manufacturer", "Box")
@@ -217,5 +217,5 @@ def test_real_host_is_inspected() -> None:
 def test_only_the_system_battery_is_reported(root: Path, supplies: list[str], battery_pct: int | None) -> None:
     for number, attributes in enumerate(supplies):
         for name, value in (each.split("=") for each in attributes.split()):
-            write(root, f"sys/class/power_supply/S{number}/{name}", f"{value}\n")
+            write_host_file(root, f"sys/class/power_supply/S{number}/{name}", f"{value}\n")
     assert LinuxHost(root).runtime() == node_pb2.RuntimeState(battery_pct=battery_pct)

@@ -15,15 +15,15 @@ from souverix.node.storage.statedir import StateDir
 from souverix.node.work.local_events import AGENT, INFO, LONG_OUTAGE_S, MAX_PROGRAMS, LocalEvents
 from souverix.trust.event_limits import MAX_TEXT_LENGTH, MAX_VALUES
 from souverix.v1 import observation_pb2
-from tests.unit.node.made_up import NODE, NOW_US, SetClock, database, state_report
+from tests.unit.node.made_up import NODE, NOW_US, ManualClock, open_database, state_report
 
 
-class Desk:
+class EventHarness:
     """The events of a node, their backlog, and the clock of both."""
 
     def __init__(self, path: Path, max_reports: int = 100) -> None:
-        store = database(path)
-        self.clock = SetClock()
+        store = open_database(path)
+        self.clock = ManualClock()
         self.backlog = Backlog(store, AgentIdentity(store, NODE), max_reports)
         self.events = LocalEvents(NODE, self.backlog, self.clock.clock(), lambda: None)
 
@@ -33,10 +33,10 @@ class Desk:
 
     def told(self) -> list[observation_pb2.LocalEvent]:
         """The events that are sent to the controller, in order."""
-        return [report.local_event for report in drained(self.backlog) if report.HasField("local_event")]
+        return [report.local_event for report in drain_backlog(self.backlog) if report.HasField("local_event")]
 
 
-def drained(backlog: Backlog) -> list[nodelink_pb2.Report]:
+def drain_backlog(backlog: Backlog) -> list[nodelink_pb2.Report]:
     found = []
     while (report := backlog.next_after(backlog.acknowledged)) is not None:
         found.append(report)
@@ -50,22 +50,22 @@ def event(**fields: object) -> observation_pb2.LocalEvent:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Desk:
-    return Desk(tmp_path)
+def desk(tmp_path: Path) -> EventHarness:
+    return EventHarness(tmp_path)
 
 
-def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
+def test_events_are_sent_in_order_with_the_other_reports(desk: EventHarness) -> None:
     desk.tell("first")
     desk.backlog.append(state_report("1.0"), {})
     desk.events.emit("update_applied", "1.1 runs", {"version": "1.1"})
-    first, state, second = drained(desk.backlog)
+    first, state, second = drain_backlog(desk.backlog)
     assert [first.sequence, state.sequence, second.sequence] == [1, 2, 3]
     assert first.local_event.text == "first"
     assert first.local_event.event_time.ToMicroseconds() == NOW_US
     assert (second.local_event.program, dict(second.local_event.values)) == (AGENT, {"version": "1.1"})
 
 
-def test_noisy_program_is_rate_limited_and_reported(desk: Desk) -> None:
+def test_noisy_program_is_rate_limited_and_reported(desk: EventHarness) -> None:
     desk.tell("again", "noisy", count=60)
     for _ in range(7):
         with pytest.raises(EventRejected, match="a burst of 60, then one every 60"):
@@ -80,7 +80,7 @@ def test_noisy_program_is_rate_limited_and_reported(desk: Desk) -> None:
     assert (told[61].type, dict(told[61].values)) == ("events_refused", {"noisy": "7"})
 
 
-def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> None:
+def test_programs_that_change_their_names_are_counted_together(desk: EventHarness) -> None:
     for number in range(MAX_PROGRAMS * 3):
         with contextlib.suppress(EventRejected):
             desk.tell("", program=f"p{number}")
@@ -91,7 +91,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> No
 
 
 def test_events_share_a_quota_separate_from_state_reports(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, max_reports=3)
+    desk = EventHarness(tmp_path, max_reports=3)
     desk.backlog.append(state_report("1.0"), {})
     for _ in range(512):
         desk.clock.monotonic_s += 60
@@ -108,10 +108,10 @@ def test_events_share_a_quota_separate_from_state_reports(tmp_path: Path) -> Non
 def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     backlog = Backlog(state.database, AgentIdentity(state.database, NODE))
-    events = LocalEvents(NODE, backlog, SetClock().clock(), lambda: None)
+    events = LocalEvents(NODE, backlog, ManualClock().clock(), lambda: None)
     events.submit(event(text="before"))
     state.close()
-    after = Desk(tmp_path)
+    after = EventHarness(tmp_path)
     after.tell("after")
     assert [each.text for each in after.told()] == ["before", "after"]
 
@@ -129,14 +129,16 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
         ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "more than 16 values"),
     ],
 )
-def test_invalid_events_are_rejected_without_using_quota(desk: Desk, fields: dict[str, object], problem: str) -> None:
+def test_invalid_events_are_rejected_without_using_quota(
+    desk: EventHarness, fields: dict[str, object], problem: str
+) -> None:
     with pytest.raises(EventRejected, match=problem):
         desk.events.submit(event(**fields))
     desk.events.report_rejected()
     assert desk.backlog.waiting == 0
 
 
-def test_only_a_long_disconnection_is_reported(desk: Desk) -> None:
+def test_only_a_long_disconnection_is_reported(desk: EventHarness) -> None:
     desk.events.start_outage("the controller restarts")
     desk.events.end_outage()
     desk.events.start_outage("the controller did not answer in time")

@@ -61,7 +61,7 @@ def files_in(directory: Path) -> list[Path]:
 
 
 @pytest.fixture
-async def serving() -> AsyncIterator[Any]:
+async def serve_payloads() -> AsyncIterator[Any]:
     async with AsyncExitStack() as stack:
 
         async def serve(*replicas: Replica) -> list[str]:
@@ -76,19 +76,19 @@ async def serving() -> AsyncIterator[Any]:
         yield serve
 
 
-async def test_download_resumes_on_the_next_replica(serving: Any, tmp_path: Path) -> None:
+async def test_download_resumes_on_the_next_replica(serve_payloads: Any, tmp_path: Path) -> None:
     absent = Replica(0, grpc.StatusCode.NOT_FOUND)
     first, second = Replica(CHUNK_BYTES), Replica(len(CONTENT))
-    path = await fetch(DIGEST, tmp_path, replicas(await serving(absent, first, second)))
+    path = await fetch(DIGEST, tmp_path, replicas(await serve_payloads(absent, first, second)))
     assert path.read_bytes() == CONTENT
     assert (absent.offsets, first.offsets, second.offsets) == ([0], [0], [CHUNK_BYTES])
     await fetch(DIGEST, tmp_path, replicas([absent.address]))
     assert absent.offsets == [0]
 
 
-async def test_partial_download_is_retained_for_the_next_attempt(serving: Any, tmp_path: Path) -> None:
+async def test_partial_download_is_retained_for_the_next_attempt(serve_payloads: Any, tmp_path: Path) -> None:
     replica = Replica(2 * CHUNK_BYTES)
-    addresses = await serving(replica)
+    addresses = await serve_payloads(replica)
     with pytest.raises(PayloadUnavailable, match="no more"):
         await fetch(DIGEST, tmp_path, replicas(addresses))
     replica.ends_at = len(CONTENT)
@@ -96,15 +96,15 @@ async def test_partial_download_is_retained_for_the_next_attempt(serving: Any, t
     assert replica.offsets == [0, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES]
 
 
-async def test_corrupt_file_is_replaced(serving: Any, tmp_path: Path) -> None:
+async def test_corrupt_file_is_replaced(serve_payloads: Any, tmp_path: Path) -> None:
     (tmp_path / payload_file_name(DIGEST)).write_bytes(b"damaged")
-    addresses = await serving(Replica(len(CONTENT)))
+    addresses = await serve_payloads(Replica(len(CONTENT)))
     assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
 
 
-async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_path: Path) -> None:
+async def test_a_payload_is_absent_only_if_no_replica_has_it(serve_payloads: Any, tmp_path: Path) -> None:
     absent, away = Replica(0, grpc.StatusCode.NOT_FOUND), Replica(0)
-    addresses = await serving(absent, away)
+    addresses = await serve_payloads(absent, away)
     with pytest.raises(PayloadNotFound):
         await fetch(DIGEST, tmp_path, replicas(addresses[:1]))
     with pytest.raises(PayloadUnavailable):
@@ -114,7 +114,7 @@ async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_p
     assert not files_in(tmp_path)
 
 
-class Naming(Replica):
+class DeltaService(Replica):
     """Answers FindDelta with a delta or a status."""
 
     def __init__(self, answer: payload_pb2.Delta | grpc.StatusCode) -> None:
@@ -127,7 +127,7 @@ class Naming(Replica):
         return await context.abort(self._answer, "not now")
 
 
-async def test_unrequested_delta_is_rejected(serving: Any) -> None:
+async def test_unrequested_delta_is_rejected(serve_payloads: Any) -> None:
     base, other = sha256_digest(b"base"), sha256_digest(b"other")
 
     def delta(**changes: Any) -> payload_pb2.Delta:
@@ -135,7 +135,7 @@ async def test_unrequested_delta_is_rejected(serving: Any) -> None:
         return payload_pb2.Delta(**fields | {"size_bytes": 1, "payload_size_bytes": 2} | changes)
 
     async def found(*answers: Any) -> payload_pb2.Delta | None:
-        return await find_delta(await serving(*map(Naming, answers)), lambda: None, DIGEST, [base])
+        return await find_delta(await serve_payloads(*map(DeltaService, answers)), lambda: None, DIGEST, [base])
 
     assert await found(grpc.StatusCode.UNAVAILABLE, delta()) == delta()
     with pytest.raises(PayloadUnavailable, match="not now"):
@@ -154,9 +154,9 @@ async def test_unrequested_delta_is_rejected(serving: Any) -> None:
 
 @pytest.mark.parametrize(("max_kib_per_s", "is_measured"), [(0.0, True), (1e6, False)])
 async def test_download_measures_throughput_unless_rate_limited(
-    serving: Any, tmp_path: Path, max_kib_per_s: float, *, is_measured: bool
+    serve_payloads: Any, tmp_path: Path, max_kib_per_s: float, *, is_measured: bool
 ) -> None:
-    controllers = tuple(await serving(Replica(len(CONTENT))))
+    controllers = tuple(await serve_payloads(Replica(len(CONTENT))))
     settings = Settings(controllers=controllers, uplink=LinkLimits(max_kib_per_s))
     uplink = Uplink(settings, tmp_path, lambda: None)
     assert not quality_of(uplink).HasField("bandwidth_kbps")

@@ -11,7 +11,7 @@ from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.trust.documents import message_digest
 from souverix.v1.node_verification_pb2 import PinSuccessions
-from tests.support.builders.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins_text
 
 
 def test_successions_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:
@@ -34,7 +34,7 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
     assert warnings() == ""
     file.write_text("name =")
     assert "so all releases will be rejected: invalid TOML" in warnings()
-    file.write_text(pins(Signer("build").pinned("app")))
+    file.write_text(pins_text(Signer("build").pinned("app")))
     assert warnings() == (
         f"{file} has no signer for component modem, so its releases are installed without signature verification"
     )

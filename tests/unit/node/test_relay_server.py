@@ -20,7 +20,7 @@ from souverix.node.storage.statedir import open_database
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import public_key_hash
-from tests.unit.controller.enrolling import DOMAIN, laid_out
+from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files
 from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest
@@ -123,7 +123,7 @@ async def test_agent_backoff_grows_with_outage_length_and_site_size(relay: Relay
 
 
 async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_one(tmp_path: Path) -> None:
-    files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
+    files = create_enrollment_files(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
     own = TrustFiles.in_directory(files).read()
     context = Mock(auth_context=lambda: {"x509_pem_cert": [own.leaf.public_bytes(Encoding.PEM)]})
     database = open_database(tmp_path / "relay.db", SCHEMA, "reports")

@@ -57,11 +57,11 @@ def heartbeat(ping_ms: int, rtt_s: float = 0, backlog: int = 0) -> nodelink_pb2.
     return nodelink_pb2.ConnectRequest(heartbeat=beat)
 
 
-def sent(session: RelaySession, now_s: float = 0.0) -> list[Request]:
+def outgoing_messages(session: RelaySession, now_s: float = 0.0) -> list[Request]:
     return list(session.messages(now_s))
 
 
-def closed(index: int) -> Response:
+def stream_closed_response(index: int) -> Response:
     frame = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
     return Response(responses=relay_pb2.ResponseBatch(responses=[frame]))
 
@@ -72,7 +72,7 @@ def test_heartbeats_are_batched_in_columns_after_node_handshakes() -> None:
         index = session.open(Told(), hello())
         session.send(index, heartbeat(ping_ms, rtt_s=0.02 * index, backlog=index))
     session.send(0, heartbeat(9))
-    handshakes, beats = sent(session)
+    handshakes, beats = outgoing_messages(session)
     assert [frame.node for frame in handshakes.requests.requests] == [0, 1]
     batch = beats.heartbeats
     assert (batch.number, list(batch.nodes)) == (1, [0, 1])
@@ -82,7 +82,7 @@ def test_heartbeats_are_batched_in_columns_after_node_handshakes() -> None:
 def test_empty_columns_are_omitted() -> None:
     session = new_session()
     session.send(session.open(Told(), hello()), heartbeat(1))
-    batch = sent(session)[1].heartbeats
+    batch = outgoing_messages(session)[1].heartbeats
     assert (len(batch.rtts_us), len(batch.backlogs)) == (0, 0)
 
 
@@ -91,7 +91,7 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
     passages = [Told(), Told()]
     for ping_ms, passage in enumerate(passages, 70):
         session.send(session.open(passage, hello()), heartbeat(ping_ms))
-    sent(session)
+    outgoing_messages(session)
     ack = Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=1))
     session.receive(ack, 1.0)
     session.receive(ack, 1.0)
@@ -100,11 +100,11 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
 
 def test_idle_relay_sends_empty_batches_well_within_the_idle_timeout() -> None:
     session = new_session()
-    assert sent(session, 3.9) == []
+    assert outgoing_messages(session, 3.9) == []
     assert session.heartbeat_due_s(3.9) == 4.0
-    (message,) = sent(session, 4.0)
+    (message,) = outgoing_messages(session, 4.0)
     assert len(message.heartbeats.nodes) == 0
-    assert sent(session, 7.9) == []
+    assert outgoing_messages(session, 7.9) == []
 
 
 def test_unresponsive_controller_is_detected_after_one_lease() -> None:
@@ -119,10 +119,10 @@ def test_index_is_reused_after_both_sides_close_it() -> None:
     session.close(first)
     session.close(first)
     session.send(first, hello("late"))
-    assert [f.WhichOneof("kind") for f in sent(session)[0].requests.requests] == ["request", "closed"]
+    assert [f.WhichOneof("kind") for f in outgoing_messages(session)[0].requests.requests] == ["request", "closed"]
     second = session.open(Told(), hello("b"))
     assert second != first
-    session.receive(closed(first), 0.0)
+    session.receive(stream_closed_response(first), 0.0)
     assert session.open(Told(), hello("c")) == first
 
 
@@ -131,9 +131,9 @@ def test_close_from_the_controller_is_forwarded_and_confirmed() -> None:
     passage = Told()
     index = session.open(passage, hello())
     session.send(index, heartbeat(1))
-    session.receive(closed(index), 0.0)
+    session.receive(stream_closed_response(index), 0.0)
     assert passage.heard == ["ended"]
-    (message,) = sent(session)
+    (message,) = outgoing_messages(session)
     assert message.requests.requests[-1].HasField("closed")
     assert len(session) == 0
 
@@ -146,7 +146,7 @@ def test_frames_are_split_into_batches() -> None:
     assert not session.has_capacity
     controller: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(1 << 20))
     sizes = []
-    while messages := sent(session):
+    while messages := outgoing_messages(session):
         batches = [controller.receive(message, 0.0) for message in messages]
         sizes += [len(batch.requests.requests) for batch in batches if batch]
         if receipt := controller.next_frame(0.0):
@@ -169,13 +169,15 @@ def test_unanswered_batches_are_discarded() -> None:
     index = session.open(passage, hello())
     for ping_ms in range(MAX_UNANSWERED_BATCHES + 1):
         session.send(index, heartbeat(ping_ms))
-        sent(session)
+        outgoing_messages(session)
     for number in (1, 2):
         session.receive(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=number)), 0.0)
     assert passage.heard == [1]
 
 
-@pytest.mark.parametrize("response", [closed(3), Response(welcome=relay_pb2.RelayWelcome()), Response()])
+@pytest.mark.parametrize(
+    "response", [stream_closed_response(3), Response(welcome=relay_pb2.RelayWelcome()), Response()]
+)
 def test_controller_protocol_violation_closes_the_session(response: Response) -> None:
     with pytest.raises(RelaySessionBroken):
         new_session().receive(response, 0.0)
@@ -200,29 +202,29 @@ def paced_session() -> RelaySession:
     return RelaySession(welcome, 0.0)
 
 
-def answered(session: RelaySession, stream: AgentStream) -> int:
+def open_answered_stream(session: RelaySession, stream: AgentStream) -> int:
     first = nodelink_pb2.ConnectRequest(hello={})
     index = session.open(stream, first)
-    sent(session)
+    outgoing_messages(session)
     session.receive(Response(responses={"responses": [{"node": index, "response": {}}]}), 0.0)
     return index
 
 
 def test_heartbeats_overtake_a_large_frame() -> None:
     session = paced_session()
-    idle, busy = (answered(session, Told()) for _ in range(2))
+    idle, busy = (open_answered_stream(session, Told()) for _ in range(2))
     session.send(busy, nodelink_pb2.ConnectRequest(chunk={"data": bytes(200_000)}))
     for index in (idle, busy):
         session.send(index, heartbeat(1))
-    *fragments, beats = sent(session)
+    *fragments, beats = outgoing_messages(session)
     assert {each.WhichOneof("kind") for each in fragments} == {"fragment"}
     assert list(beats.heartbeats.nodes) == [idle, busy]
 
 
 def test_agents_get_keepalives_while_responses_are_delayed() -> None:
     session, agent = paced_session(), Told()
-    session.send(answered(session, agent), heartbeat(8))
-    sent(session)
+    session.send(open_answered_stream(session, agent), heartbeat(8))
+    outgoing_messages(session)
     session.receive(Response(receipt=1), 0.1)
     assert agent.heard == [None]
     session.receive(Response(receipt=1), 4.0)

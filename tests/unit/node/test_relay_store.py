@@ -21,7 +21,7 @@ from tests.support.small_disk import no_free_space
 from tests.unit.node.made_up import AFTER_TEST
 
 
-def kept(first: int, last: int = 0, *, node: str = "n1", source: str = "s1", time_us: int = 5) -> StoredBatch:
+def stored_batch(first: int, last: int = 0, *, node: str = "n1", source: str = "s1", time_us: int = 5) -> StoredBatch:
     reports = [b"report %d" % number for number in range(first, (last or first) + 1)]
     batch = nodelink_pb2.ReplayChunk(number=1, first_sequence=first, reports=reports)
     return StoredBatch(node, source, time_us, batch)
@@ -42,47 +42,47 @@ def store(tmp_path: Path) -> RelayStore:
     return open_store(tmp_path)
 
 
-def held(store: RelayStore, node: str = "n1", source: str = "s1") -> list[bytes]:
+def stored_reports(store: RelayStore, node: str = "n1", source: str = "s1") -> list[bytes]:
     batch = store.get_batch(node, source)
     return list(batch.reports) if batch is not None else []
 
 
 def test_batch_replaces_the_stored_batch_unless_it_ends_earlier(store: RelayStore) -> None:
-    store.store_batches([kept(1, 3)])
-    store.store_batches([kept(1, 2)])
-    assert held(store) == [b"report 1", b"report 2", b"report 3"]
-    store.store_batches([kept(2, 4)])
-    assert held(store) == [b"report 2", b"report 3", b"report 4"]
+    store.store_batches([stored_batch(1, 3)])
+    store.store_batches([stored_batch(1, 2)])
+    assert stored_reports(store) == [b"report 1", b"report 2", b"report 3"]
+    store.store_batches([stored_batch(2, 4)])
+    assert stored_reports(store) == [b"report 2", b"report 3", b"report 4"]
     assert store.buffered_reports == 3
 
 
 def test_buffered_reports_survive_a_restart(tmp_path: Path, store: RelayStore) -> None:
-    store.store_batches([kept(1), kept(1, 2, node="n2", time_us=1)])
+    store.store_batches([stored_batch(1), stored_batch(1, 2, node="n2", time_us=1)])
     again = open_store(tmp_path)
     assert again.source == store.source
     assert (again.buffered_reports, again.buffered_bytes) == (3, store.buffered_bytes)
     assert again.get_stored_batches() == [("n2", "s1"), ("n1", "s1")]
     assert again.oldest_us() == 1
-    assert again.get_batch("n1", "s1") == kept(1).batch
+    assert again.get_batch("n1", "s1") == stored_batch(1).batch
 
 
 def test_batch_is_deleted_once_fully_delivered(store: RelayStore) -> None:
-    store.store_batches([kept(1, 3), kept(1, node="n2"), kept(1, source="s2")])
+    store.store_batches([stored_batch(1, 3), stored_batch(1, node="n2"), stored_batch(1, source="s2")])
     store.acknowledge("n1", "s1", 2)
-    assert len(held(store)) == 3
+    assert len(stored_reports(store)) == 3
     store.acknowledge("n1", "s1", 3)
-    assert held(store) == []
+    assert stored_reports(store) == []
     assert store.buffered_reports == 2
-    assert held(store, node="n2") == held(store, source="s2") == [b"report 1"]
+    assert stored_reports(store, node="n2") == stored_reports(store, source="s2") == [b"report 1"]
 
 
 def test_full_store_rejects_new_batches(tmp_path: Path) -> None:
     store = open_store(tmp_path, max_bytes=20)
-    store.store_batches([kept(1, node=f"n{number}") for number in range(9)])
+    store.store_batches([stored_batch(1, node=f"n{number}") for number in range(9)])
     assert 0 < store.buffered_reports < 9
     assert store.is_full
-    store.store_batches([kept(1, node="late")])
-    assert held(store, node="late") == []
+    store.store_batches([stored_batch(1, node="late")])
+    assert stored_reports(store, node="late") == []
     for number in range(9):
         store.acknowledge(f"n{number}", "s1", 1)
     assert not store.is_full
@@ -91,7 +91,7 @@ def test_full_store_rejects_new_batches(tmp_path: Path) -> None:
 def test_failed_disk_write_is_not_counted_as_buffered(tmp_path: Path) -> None:
     database = database_in(tmp_path)
     store = RelayStore(database, "relay-1")
-    batches = [kept(1), kept(1, 10_000, node="n2")]
+    batches = [stored_batch(1), stored_batch(1, 10_000, node="n2")]
     with no_free_space(), pytest.raises(DiskUnwritable):
         store.store_batches(batches)
     assert (store.buffered_reports, store.buffered_bytes) == (0, 0)
@@ -100,9 +100,9 @@ def test_failed_disk_write_is_not_counted_as_buffered(tmp_path: Path) -> None:
 
 
 def test_undelivered_batches_eventually_expire(store: RelayStore) -> None:
-    store.store_batches([kept(1, time_us=0), kept(1, node="n2", time_us=10_000_000)])
+    store.store_batches([stored_batch(1, time_us=0), stored_batch(1, node="n2", time_us=10_000_000)])
     assert store.expire(MAX_STORED_AGE_S * 1_000_000 + 1_000_000) == 1
-    assert (held(store), held(store, node="n2")) == ([], [b"report 1"])
+    assert (stored_reports(store), stored_reports(store, node="n2")) == ([], [b"report 1"])
 
 
 def test_the_last_welcome_of_a_node_is_remembered(store: RelayStore) -> None:

@@ -17,7 +17,7 @@ from souverix.node.storage.statedir import Database
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.v1 import node_pb2, observation_pb2
-from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.made_up import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 DAY_S = 86_400
@@ -31,7 +31,7 @@ class Machine(SyntheticHost):
     started_s = -UPTIME_S
     free_pct = 50.0
 
-    def __init__(self, clock: SetClock) -> None:
+    def __init__(self, clock: ManualClock) -> None:
         super().__init__(NODE, 1)
         self._clock, self._begun_s = clock, clock.monotonic_s
 
@@ -49,12 +49,12 @@ class Machine(SyntheticHost):
 
 
 @dataclass
-class Reporting:
+class ReporterHarness:
     """A node with a reporter, and what varies."""
 
     path: Path
     store: Database
-    clock: SetClock = field(default_factory=SetClock)
+    clock: ManualClock = field(default_factory=ManualClock)
     state: node_pb2.ActualState = field(default_factory=node_pb2.ActualState)
 
     def __post_init__(self) -> None:
@@ -96,11 +96,11 @@ class Reporting:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Reporting:
-    return Reporting(tmp_path, database(tmp_path))
+def node(tmp_path: Path) -> ReporterHarness:
+    return ReporterHarness(tmp_path, open_database(tmp_path))
 
 
-def test_an_unchanged_state_is_reported_again_only_after_a_long_time(node: Reporting) -> None:
+def test_an_unchanged_state_is_reported_again_only_after_a_long_time(node: ReporterHarness) -> None:
     assert node.reports()
     for _ in range(9):
         node.passes(DAY_S / 10)
@@ -111,7 +111,7 @@ def test_an_unchanged_state_is_reported_again_only_after_a_long_time(node: Repor
     assert not node.reports()
 
 
-def test_each_significant_change_is_reported_once(node: Reporting) -> None:
+def test_each_significant_change_is_reported_once(node: ReporterHarness) -> None:
     component = node.state.components.add(name="gateway")
     assert node.reports()
     component.values["sessions"] = "1"
@@ -123,7 +123,7 @@ def test_each_significant_change_is_reported_once(node: Reporting) -> None:
     assert not node.reports()
 
 
-def test_small_fluctuations_are_reported_when_they_accumulate(node: Reporting) -> None:
+def test_small_fluctuations_are_reported_when_they_accumulate(node: ReporterHarness) -> None:
     node.state.runtime.battery_pct = 100
     node.state.link_quality.bandwidth_kbps = 1000
     node.state.link_quality.loss_pct = 0.5
@@ -141,7 +141,7 @@ def test_small_fluctuations_are_reported_when_they_accumulate(node: Reporting) -
     assert node.reports()
 
 
-def test_reboots_and_clock_changes_are_reported(node: Reporting) -> None:
+def test_reboots_and_clock_changes_are_reported(node: ReporterHarness) -> None:
     assert node.reports()
     node.passes(3600)
     node.machine.started_s += 3600
@@ -152,7 +152,7 @@ def test_reboots_and_clock_changes_are_reported(node: Reporting) -> None:
     assert not node.reports()
 
 
-async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(node: Reporting) -> None:
+async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(node: ReporterHarness) -> None:
     reported = []
     for free_pct in (30.1, 29.9, 30.2, 29.5, 29.0, 27.0, 5.1, 4.9, 4.8, 5.2):
         node.machine.free_pct, before = free_pct, node.backlog.waiting
@@ -162,7 +162,7 @@ async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(
     assert reported == [30.1, 29.0, 5.1, 4.9, 5.2]
 
 
-async def test_everything_is_reported_again_when_the_controller_has_lost_reports(node: Reporting) -> None:
+async def test_everything_is_reported_again_when_the_controller_has_lost_reports(node: ReporterHarness) -> None:
     await node.reporter.report_inventory()
     assert node.reports()
     assert not node.reports()
@@ -174,7 +174,7 @@ async def test_everything_is_reported_again_when_the_controller_has_lost_reports
     assert node.backlog.waiting == before + 2
 
 
-async def test_report_is_sent_after_a_long_disconnection(node: Reporting) -> None:
+async def test_report_is_sent_after_a_long_disconnection(node: ReporterHarness) -> None:
     stop = asyncio.Event()
     running = asyncio.create_task(node.reporter.run(stop, 3600.0))
     await until(lambda: node.states_waiting() == 1)
@@ -186,7 +186,7 @@ async def test_report_is_sent_after_a_long_disconnection(node: Reporting) -> Non
     await running
 
 
-async def test_offline_clock_change_is_reported_on_connect(node: Reporting) -> None:
+async def test_offline_clock_change_is_reported_on_connect(node: ReporterHarness) -> None:
     stop = asyncio.Event()
     looking = asyncio.create_task(node.reporter.run(stop, DAY_S))
     await until(lambda: node.states_waiting() == 1, "the first report")
@@ -197,7 +197,7 @@ async def test_offline_clock_change_is_reported_on_connect(node: Reporting) -> N
     await looking
 
 
-async def test_new_firmware_is_reported_once_even_across_a_restart(node: Reporting) -> None:
+async def test_new_firmware_is_reported_once_even_across_a_restart(node: ReporterHarness) -> None:
     async def start() -> None:
         node.restart()
         await node.reporter.report_inventory(force=True)

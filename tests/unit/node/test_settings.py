@@ -11,27 +11,27 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.settings import Settings, load_settings, parse_settings
 
 
-def loaded(file: Path | None = None, **command_line: Any) -> Settings:
+def load_test_settings(file: Path | None = None, **command_line: Any) -> Settings:
     return load_settings(file, command_line, "controllers")
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:65535", "[::1]:7443", "localhost:7"])
 def test_loopback_address_is_allowed_without_tls(address: str) -> None:
-    assert loaded(controllers=(address,)).controllers == (address,)
+    assert load_test_settings(controllers=(address,)).controllers == (address,)
 
 
 @pytest.mark.parametrize("address", ["10.0.0.5:7443", "controller.example:7443", "[2001:db8::1]:1", "0.0.0.0:7"])
 def test_remote_address_requires_tls(address: str) -> None:
-    assert loaded(controllers=(address,), tls="tls").controllers == (address,)
+    assert load_test_settings(controllers=(address,), tls="tls").controllers == (address,)
     with pytest.raises(SettingsInvalid, match="Provide a certificate"):
-        loaded(controllers=(address,))
+        load_test_settings(controllers=(address,))
     with pytest.raises(SettingsInvalid, match="Provide a certificate"):
-        loaded(controllers=("localhost:1",), listen=address)
+        load_test_settings(controllers=("localhost:1",), listen=address)
 
 
 def test_missing_setting_is_reported_with_its_option() -> None:
     with pytest.raises(SettingsInvalid, match=r"controllers .* pass --controller or set `controllers`"):
-        loaded()
+        load_test_settings()
 
 
 @pytest.mark.parametrize("node", ["Edge", "-a", "a-", "a.b", "x" * 64])
@@ -46,7 +46,7 @@ def test_command_line_overrides_the_file(tmp_path: Path) -> None:
         'node = "edge-7"\ncontrollers = ["127.0.0.1:1"]\ncomponent_type = "gateway"\nmeasured_files = ["/a"]\n'
         "heartbeat_s = 2\n[telemetry]\nsampling_ratio = 0.5\n"
     )
-    settings = loaded(
+    settings = load_test_settings(
         file,
         controllers=("127.0.0.1:2",),
         measured_files=(),
@@ -76,7 +76,7 @@ def test_invalid_file_is_reported_with_the_offending_setting(tmp_path: Path, tex
     file = tmp_path / "node.toml"
     file.write_text(text)
     with pytest.raises(SettingsInvalid, match=rf"node\.toml: .*{cause}"):
-        loaded(file)
+        load_test_settings(file)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_invalid_file_is_reported_with_the_offending_setting(tmp_path: Path, tex
 def test_invalid_values_are_rejected(wrong: dict[str, Any]) -> None:
     [setting] = wrong
     with pytest.raises(SettingsInvalid, match=rf"^{setting}.* must be "):
-        loaded(**{"controllers": ["localhost:1"], **wrong})
+        load_test_settings(**{"controllers": ["localhost:1"], **wrong})
 
 
 def test_a_component_with_an_updater_cannot_be_declared_as_unmanaged(tmp_path: Path) -> None:

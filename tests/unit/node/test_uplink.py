@@ -10,7 +10,7 @@ import pytest
 from souverix.node.link import uplink
 from souverix.node.link.uplink import LossEstimator, SegmentCounts, Uplink
 from souverix.payloads.files import PayloadChunk, PayloadChunks
-from tests.unit.node.made_up import settings
+from tests.unit.node.made_up import agent_settings
 
 
 def test_loss_is_measured_over_at_least_the_last_hundred_segments() -> None:
@@ -36,6 +36,6 @@ async def test_payloads_are_fetched_from_the_connected_address_first(
         yield PayloadChunk(0, addresses[0].encode(), len(addresses[0]))
 
     monkeypatch.setattr(uplink, "download", first_address)
-    link = Uplink(settings("127.0.0.1:1", "127.0.0.1:2"), tmp_path, lambda: None)
+    link = Uplink(agent_settings("127.0.0.1:1", "127.0.0.1:2"), tmp_path, lambda: None)
     link.prefer("127.0.0.1:2")
     assert [piece.data async for piece in link.fetch("sha256:0", 0)] == [b"127.0.0.1:2"]

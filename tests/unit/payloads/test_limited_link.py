@@ -26,7 +26,7 @@ async def no_delta(digest: str, bases: Sequence[str]) -> None:
     return None
 
 
-async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
+async def fetch_until_limit(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     """Fetches the payload. Returns how much of it arrived before a limit was reached."""
     stored_bytes = offset
     source, _, _ = apply_link_limits(three_pieces, no_delta, limits, directory)
@@ -38,8 +38,8 @@ async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
 
 async def test_daily_quota_survives_restarts(tmp_path: Path) -> None:
     limits = LinkLimits(max_mib_per_day=2)
-    assert await arrived(tmp_path, limits) == 2 * MIB
-    assert await arrived(tmp_path, limits, 2 * MIB) == 2 * MIB
+    assert await fetch_until_limit(tmp_path, limits) == 2 * MIB
+    assert await fetch_until_limit(tmp_path, limits, 2 * MIB) == 2 * MIB
     usage = read_usage(tmp_path)
     assert usage.carried_bytes == 2 * MIB
     assert usage.waits.startswith(f"{DIGEST}: the daily transfer limit of 2 MiB has been reached")
@@ -54,18 +54,18 @@ async def test_no_delta_is_requested_over_a_closed_link(tmp_path: Path) -> None:
 
 
 async def test_payload_that_exactly_fits_the_quota_completes(tmp_path: Path) -> None:
-    assert await arrived(tmp_path, LinkLimits(max_mib_per_day=3)) == 3 * MIB
+    assert await fetch_until_limit(tmp_path, LinkLimits(max_mib_per_day=3)) == 3 * MIB
     assert not read_usage(tmp_path).waits
 
 
 async def test_transfer_respects_the_rate_limit(tmp_path: Path) -> None:
     began_s = time.monotonic()
-    await arrived(tmp_path, LinkLimits(max_kib_per_s=10 * MIB / KIB))
+    await fetch_until_limit(tmp_path, LinkLimits(max_kib_per_s=10 * MIB / KIB))
     assert round(time.monotonic() - began_s, 6) >= 0.2
 
 
 async def test_usage_is_not_recorded_without_limits(tmp_path: Path) -> None:
-    assert await arrived(tmp_path, LinkLimits()) == 3 * MIB
+    assert await fetch_until_limit(tmp_path, LinkLimits()) == 3 * MIB
     assert not (tmp_path / FILE_NAME).exists()
 
 

@@ -11,7 +11,7 @@ from souverix.templates.language import render_templates
 from tests.unit.templates.sample_values import VALUES
 
 
-def filled(source: str) -> dict[str, Any]:
+def render_source(source: str) -> dict[str, Any]:
     return render_templates({"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}, "node": {"id": "n1"}})
 
 
@@ -31,7 +31,7 @@ def filled(source: str) -> dict[str, Any]:
     ],
 )
 def test_values_are_formatted_for_configuration_files(source: str, text: str) -> None:
-    assert filled(source)["texts"] == [text]
+    assert render_source(source)["texts"] == [text]
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_values_are_formatted_for_configuration_files(source: str, text: str) ->
     ],
 )
 def test_errors_do_not_reveal_values(source: str, cause: str) -> None:
-    error = filled(source)["error"]
+    error = render_source(source)["error"]
     assert cause in error
     assert "a&b" not in error
 
@@ -76,4 +76,4 @@ def test_errors_do_not_reveal_values(source: str, cause: str) -> None:
     ],
 )
 def test_labels_used_by_a_template_are_reported(source: str, names: list[str]) -> None:
-    assert filled(source)["labels"] == names
+    assert render_source(source)["labels"] == names

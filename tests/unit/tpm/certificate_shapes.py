@@ -43,7 +43,7 @@ def extended_usage(dotted: str, critical: bytes = b"") -> bytes:
     return extension("2.5.29.37", sequence(oid(dotted)), critical)
 
 
-def filler(size_bytes: int) -> bytes:
+def padding_extension(size_bytes: int) -> bytes:
     return extension("2.999.1", bytes(size_bytes), critical=b"")
 
 
@@ -64,13 +64,13 @@ CA = (basic_constraints(TRUE), CERTIFICATE_SIGNING)
 EK = (basic_constraints(), KEY_AGREEMENT, ENDORSEMENT)
 
 
-class Certified:
+class CertifiedKey:
     """A key and its certificate, which is self-signed if there is no issuer."""
 
     def __init__(
         self,
         name: str | bytes,
-        issuer: Certified | None = None,
+        issuer: CertifiedKey | None = None,
         extensions: Sequence[bytes] = CA,
         *,
         issuer_name: bytes = b"",

@@ -26,10 +26,20 @@ from souverix.tpm.efi_programs import authenticode_digest
 from souverix.trust.agent_proofs import QUOTED_PCRS, extend_register
 from souverix.v1.attestation_pb2 import SECURE_BOOT_STATE_OFF, SECURE_BOOT_STATE_ON
 from tests.unit.tpm.real_boots import read_boot
-from tools.lab.boot import EV_IPL, KERNEL, Event, boot_events, efi_image, event, log_of, secure_boot_event, started
+from tools.lab.boot import (
+    EV_IPL,
+    KERNEL,
+    Event,
+    boot_events,
+    efi_image,
+    efi_start_event,
+    encode_boot_log,
+    event,
+    secure_boot_event,
+)
 
 EVENTS = boot_events()
-LOG = log_of(EVENTS)
+LOG = encode_boot_log(EVENTS)
 ON, OFF = secure_boot_event(is_on=True), secure_boot_event(is_on=False)
 
 
@@ -37,7 +47,7 @@ def pcrs_of(events: Sequence[Event]) -> list[bytes]:
     return [extend_register(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS]
 
 
-def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
+def describe_secure_boot(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
     boot = replay(log, pcrs_of(measured))
     state = enum_field_name(boot, "log_state")
     assert (state in ("MATCHES", "PARTIAL")) == {4, 7}.issubset(boot.matching_pcrs)
@@ -46,53 +56,56 @@ def told(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
     return f"{state}: {boot.message}"
 
 
-def swapped(old: Event, *new: Event) -> list[Event]:
+def replace_event(old: Event, *new: Event) -> list[Event]:
     index = EVENTS.index(old)
     return [*EVENTS[:index], *new, *EVENTS[index + 1 :]]
 
 
 FAULTS = {
-    r"CHANGED: .* PCR 4 \(boot loaders and kernel\):": log_of(boot_events("other")),
-    r"CHANGED: .* PCR 7 \(secure boot\):": log_of(swapped(ON, OFF)),
-    "CHANGED: event 3 in PCR 7": log_of(swapped(ON, ON._replace(data=OFF.data))),
-    "CHANGED: .* PCR 7": log_of(swapped(ON, ON._replace(type=EV_NO_ACTION))),
-    "PARTIAL: .* but not PCR 5": log_of(EVENTS[:-1]),
-    "SHORTENED: the log ends after event 9,": log_of(EVENTS[:9]),
+    r"CHANGED: .* PCR 4 \(boot loaders and kernel\):": encode_boot_log(boot_events("other")),
+    r"CHANGED: .* PCR 7 \(secure boot\):": encode_boot_log(replace_event(ON, OFF)),
+    "CHANGED: event 3 in PCR 7": encode_boot_log(replace_event(ON, ON._replace(data=OFF.data))),
+    "CHANGED: .* PCR 7": encode_boot_log(replace_event(ON, ON._replace(type=EV_NO_ACTION))),
+    "PARTIAL: .* but not PCR 5": encode_boot_log(EVENTS[:-1]),
+    "SHORTENED: the log ends after event 9,": encode_boot_log(EVENTS[:9]),
     f"SHORTENED: the log is truncated in event {len(EVENTS)},": LOG[:-1],
     "SHORTENED: the log is truncated in event 0": LOG[:20],
     "UNREADABLE: not a TCG boot log": b"hello",
     "UNREADABLE: event 1 does not contain the digests": LOG[:73] + b"\xff" * 4 + LOG[77:],
-    "UNREADABLE: the log has more than": log_of([ON] * (MAX_EVENTS + 1)),
+    "UNREADABLE: the log has more than": encode_boot_log([ON] * (MAX_EVENTS + 1)),
 }
 
 
 @pytest.mark.parametrize("expected", FAULTS)
 def test_every_log_error_is_reported(expected: str) -> None:
-    assert re.match(expected, told(FAULTS[expected]))
+    assert re.match(expected, describe_secure_boot(FAULTS[expected]))
 
 
 def test_truncation_or_modification_cannot_change_the_verified_result() -> None:
-    events = [OFF, started(KERNEL)]
-    log, values = log_of(events), pcrs_of(events)
+    events = [OFF, efi_start_event(KERNEL)]
+    log, values = encode_boot_log(events), pcrs_of(events)
     true = replay(log, values)
     for index in range(len(log)):
-        assert not told(log[:index], events).startswith(("MATCHES", "PARTIAL"))
+        assert not describe_secure_boot(log[:index], events).startswith(("MATCHES", "PARTIAL"))
         boot = replay(log[:index] + bytes([log[index] ^ 1]) + log[index + 1 :], values)
         assert boot.secure_boot == (true.secure_boot if 7 in boot.matching_pcrs else 0)
         assert boot.programs == (true.programs if 4 in boot.matching_pcrs else [])
 
 
 def test_number_of_boot_programs_is_limited() -> None:
-    events = [started(str(number)) for number in range(MAX_PROGRAMS + 1)]
-    assert told(log_of(events), events).startswith("UNREADABLE")
+    events = [efi_start_event(str(number)) for number in range(MAX_PROGRAMS + 1)]
+    assert describe_secure_boot(encode_boot_log(events), events).startswith("UNREADABLE")
 
 
 def test_unlogged_linux_and_late_firmware_measurements_are_tolerated() -> None:
     systemd = [event(pcr, EV_IPL, b"os-separator") for pcr in (*range(8), 9)]
     measured = [*EVENTS, *systemd, event(9, EV_IPL, b"nvpcr-separator")]
-    assert re.match("MATCHES: .* does not match PCR 9,", told(LOG, measured))
-    assert re.match("MATCHES: .* two ExitBootServices events are missing", told(log_of(EVENTS[:-2]), measured))
-    assert told(LOG, [*EVENTS, started("other"), *systemd]).startswith("CHANGED")
+    assert re.match("MATCHES: .* does not match PCR 9,", describe_secure_boot(LOG, measured))
+    assert re.match(
+        "MATCHES: .* two ExitBootServices events are missing",
+        describe_secure_boot(encode_boot_log(EVENTS[:-2]), measured),
+    )
+    assert describe_secure_boot(LOG, [*EVENTS, efi_start_event("other"), *systemd]).startswith("CHANGED")
 
 
 def test_a_log_with_two_banks_and_a_startup_locality_is_replayed() -> None:
@@ -109,14 +122,14 @@ def test_pcr_0_starts_at_4_after_a_hardware_measurement() -> None:
     """`binary_measurements_hcrtm` in tpm2-tss 506c5e6d has EV_EFI_HCRTM_EVENT, but no StartupLocality event."""
     hcrtm = event(0, 0x80000010, b"HCRTM", b"boot block")
     first = hashlib.sha256((4).to_bytes(32) + hcrtm.digest).digest()
-    assert replay(log_of([hcrtm, ON]), [first, *pcrs_of([ON])[1:]]).matching_pcrs == list(QUOTED_PCRS)
+    assert replay(encode_boot_log([hcrtm, ON]), [first, *pcrs_of([ON])[1:]]).matching_pcrs == list(QUOTED_PCRS)
 
 
 def test_mismatch_in_another_firmware_pcr_is_only_reported() -> None:
     """Reported for PCR 0 on Dell PowerEdge (fwupd/firmware-dell 34) and ThinkCentre (fwupd/firmware-lenovo 178)."""
-    assert re.match(r"PARTIAL: .* but not PCR 0 \(firmware\),", told(log_of(EVENTS[1:])))
+    assert re.match(r"PARTIAL: .* but not PCR 0 \(firmware\),", describe_secure_boot(encode_boot_log(EVENTS[1:])))
     mislabeled = [*EVENTS, ON._replace(pcr=1, data=b"other")]
-    assert re.match("PARTIAL: .* but not PCR 1", told(log_of(mislabeled), mislabeled))
+    assert re.match("PARTIAL: .* but not PCR 1", describe_secure_boot(encode_boot_log(mislabeled), mislabeled))
 
 
 #: GRUB has shim measure the kernel from memory, so that event has no path.
@@ -141,7 +154,7 @@ def test_tampered_real_log_proves_nothing_about_the_affected_pcr(name: str) -> N
     log, values = read_boot(name)
     for program in replay(log, values).programs:
         digest = bytes.fromhex(program.removeprefix("sha256:"))
-        boot = replay(log.replace(digest, started(KERNEL).digest), values)
+        boot = replay(log.replace(digest, efi_start_event(KERNEL).digest), values)
         assert (enum_field_name(boot, "log_state"), list(boot.programs)) == ("CHANGED", [])
     relabeled_log = log.replace(ON.data, OFF.data)
     for tampered_log in (relabeled_log, relabeled_log.replace(ON.digest, OFF.digest)):
@@ -151,8 +164,12 @@ def test_tampered_real_log_proves_nothing_about_the_affected_pcr(name: str) -> N
 
 
 def test_forged_program_paths_are_sanitized_and_bounded() -> None:
-    events = [started("\x1b[2J\n)"), started("x" * 400), started("empty nodes")._replace(data=bytes(64))]
-    boot = replay(log_of(events), pcrs_of(events))
+    events = [
+        efi_start_event("\x1b[2J\n)"),
+        efi_start_event("x" * 400),
+        efi_start_event("empty nodes")._replace(data=bytes(64)),
+    ]
+    boot = replay(encode_boot_log(events), pcrs_of(events))
     paths = [boot.unverified_paths.get(program) for program in boot.programs]
     assert paths == [r"\EFI\linux\??2J??", "x" * MAX_PATH_CHARACTERS, None]
 
@@ -160,16 +177,16 @@ def test_forged_program_paths_are_sanitized_and_bounded() -> None:
 @pytest.mark.parametrize(
     ("events", "expected"),
     [
-        ([*swapped(ON, OFF), ON], SECURE_BOOT_STATE_OFF),
-        (swapped(ON, OFF._replace(type=EV_IPL, data=ON.data)), SECURE_BOOT_STATE_OFF),
-        ([*(each._replace(type=EV_IPL) for each in swapped(ON)), ON], 0),
+        ([*replace_event(ON, OFF), ON], SECURE_BOOT_STATE_OFF),
+        (replace_event(ON, OFF._replace(type=EV_IPL, data=ON.data)), SECURE_BOOT_STATE_OFF),
+        ([*(each._replace(type=EV_IPL) for each in replace_event(ON)), ON], 0),
         ([*EVENTS, event(7, EV_IPL, variable_data(SHIM_VARIABLE, "MokSBState", b"\1"))], SECURE_BOOT_STATE_OFF),
     ],
     ids=["appended", "relabelled", "hidden separator", "shim checks nothing"],
 )
 def test_secure_boot_state_comes_only_from_the_firmware_digest(events: list[Event], expected: int) -> None:
-    assert told(log_of(events), events).startswith("MATCHES")
-    assert replay(log_of(events), pcrs_of(events)).secure_boot == expected
+    assert describe_secure_boot(encode_boot_log(events), events).startswith("MATCHES")
+    assert replay(encode_boot_log(events), pcrs_of(events)).secure_boot == expected
 
 
 def test_executable_digest_excludes_checksum_and_signature() -> None:

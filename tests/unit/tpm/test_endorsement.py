@@ -35,27 +35,29 @@ from tests.unit.tpm.certificate_shapes import (
     SIGNING,
     TRUE,
     UTF8_STRING,
-    Certified,
+    CertifiedKey,
     basic_constraints,
     common_name,
     encode,
     extended_usage,
     extension,
-    filler,
+    padding_extension,
     sequence,
     unsorted_name,
 )
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-ROOT = Certified("root")
+ROOT = CertifiedKey("root")
 # Infineon's CAs have the extended key usage of an endorsement key, and a path length limit of 0.
-FACTORY = Certified("factory", ROOT, [basic_constraints(TRUE, encode(2, b"\0")), ENDORSEMENT])
-TPM = Certified("tpm", FACTORY, EK)
+FACTORY = CertifiedKey("factory", ROOT, [basic_constraints(TRUE, encode(2, b"\0")), ENDORSEMENT])
+TPM = CertifiedKey("tpm", FACTORY, EK)
 SERVER_USAGE = extended_usage("1.3.6.1.5.5.7.3.1")
 UNKNOWN_EXTENSION = extension("2.999.2", NULL)
 
 
-def verify(leaf: Certified, trusted: Sequence[Certified] = (FACTORY, ROOT), in_tpm: Sequence[Certified] = ()) -> str:
+def verify(
+    leaf: CertifiedKey, trusted: Sequence[CertifiedKey] = (FACTORY, ROOT), in_tpm: Sequence[CertifiedKey] = ()
+) -> str:
     """Returns the name of the root CA. Every certificate from the TPM is followed by padding."""
     cas = ManufacturerCas("".join(ca.pem for ca in trusted))
     certificate = parse_endorsement_certificate(leaf.der + b"\xff\xff", leaf.public_key)
@@ -64,7 +66,7 @@ def verify(leaf: Certified, trusted: Sequence[Certified] = (FACTORY, ROOT), in_t
 
 
 def test_certificate_must_match_the_key_and_chain_to_the_manufacturer_root() -> None:
-    assert verify(TPM, [FACTORY, Certified("second"), ROOT]) == "CN=root"
+    assert verify(TPM, [FACTORY, CertifiedKey("second"), ROOT]) == "CN=root"
     with pytest.raises(CertificateError, match="issuer 'CN=factory' is not among the trusted"):
         verify(TPM, [ROOT])
     with pytest.raises(CertificateError, match="for a different key"):
@@ -74,25 +76,25 @@ def test_certificate_must_match_the_key_and_chain_to_the_manufacturer_root() -> 
 
 
 def test_intel_root_has_a_null_parameter_in_its_ecdsa_algorithm() -> None:
-    root = Certified("OnDie", algorithm_parameters=NULL)
-    assert verify(Certified("tpm", root, EK), [root]) == "CN=OnDie"
+    root = CertifiedKey("OnDie", algorithm_parameters=NULL)
+    assert verify(CertifiedKey("tpm", root, EK), [root]) == "CN=OnDie"
 
 
 def test_intel_certificate_encodes_default_values() -> None:
     """Source: tpm2-tss pull request 2943. asn1crypto 1.5.1 would re-encode the one whose length ends in 0x80."""
     extensions = [basic_constraints(FALSE), extended_usage(ENDORSEMENT_USAGE, critical=FALSE)]
-    leaf = Certified("tpm", FACTORY, [*extensions, filler(256)])
-    longer_leaf = Certified("tpm", FACTORY, [*extensions, filler(256 + 0x384 - len(leaf.signed_data))])
+    leaf = CertifiedKey("tpm", FACTORY, [*extensions, padding_extension(256)])
+    longer_leaf = CertifiedKey("tpm", FACTORY, [*extensions, padding_extension(256 + 0x384 - len(leaf.signed_data))])
     assert longer_leaf.signed_data.startswith(b"\x30\x82\x03\x80")
     assert verify(leaf) == verify(longer_leaf) == "CN=root"
 
 
 def test_intel_stores_three_intermediates_in_the_tpm() -> None:
     """Applies from the 11th Core generation. Sources: tpm2-tss issue 2934 and keylime pull request 1668."""
-    rom = Certified("ROM", ROOT)
-    kernel = Certified("Kernel", rom)
-    ptt = Certified("PTT", kernel)
-    leaf = Certified("tpm", ptt, EK)
+    rom = CertifiedKey("ROM", ROOT)
+    kernel = CertifiedKey("Kernel", rom)
+    ptt = CertifiedKey("PTT", kernel)
+    leaf = CertifiedKey("tpm", ptt, EK)
     assert verify(leaf, in_tpm=[ptt, kernel, rom]) == verify(leaf, in_tpm=[rom, ptt, ROOT, kernel]) == "CN=root"
     with pytest.raises(CertificateError, match="issuer 'CN=ROM' is not among the trusted"):
         verify(leaf, in_tpm=[ptt, kernel])
@@ -100,25 +102,25 @@ def test_intel_stores_three_intermediates_in_the_tpm() -> None:
 
 def test_nuvoton_name_is_an_unsorted_set() -> None:
     """Applies to the roots 1110, 1111, 2110, 2111 and 2112, and to their chips (keylime issue 944)."""
-    root = Certified(unsorted_name("Root 2111"))
-    assert verify(Certified("tpm", root, EK), [root]) == "CN=Root 2111+C=ZZ"
+    root = CertifiedKey(unsorted_name("Root 2111"))
+    assert verify(CertifiedKey("tpm", root, EK), [root]) == "CN=Root 2111+C=ZZ"
 
 
 def test_stmicroelectronics_names_an_issuer_with_a_different_string_type() -> None:
-    ca = Certified("ECC Intermediate 02", ROOT, issuer_name=common_name("root", UTF8_STRING))
-    assert verify(Certified("tpm", ca, EK), [ROOT, ca]) == "CN=root"
+    ca = CertifiedKey("ECC Intermediate 02", ROOT, issuer_name=common_name("root", UTF8_STRING))
+    assert verify(CertifiedKey("tpm", ca, EK), [ROOT, ca]) == "CN=root"
 
 
 def test_google_cloud_certificate_has_no_extended_key_usage() -> None:
     """Source: certificates from "EK/AK CA Intermediate" in github.com/google/go-tpm-tools v0.4.11."""
-    leaf = Certified("tpm", FACTORY, [basic_constraints(), KEY_AGREEMENT])
+    leaf = CertifiedKey("tpm", FACTORY, [basic_constraints(), KEY_AGREEMENT])
     assert verify(leaf) == "CN=root"
     with pytest.raises(CertificateError, match="'CN=factory' must be among the manufacturer's"):
         verify(leaf, [ROOT], in_tpm=[FACTORY])
 
 
 def test_renewed_root_is_preferred_to_its_expired_certificate() -> None:
-    expired_root = Certified("root", key=ROOT.key, years=(2010, 2020))
+    expired_root = CertifiedKey("root", key=ROOT.key, years=(2010, 2020))
     assert verify(TPM, [expired_root, ROOT, FACTORY]) == verify(TPM, [ROOT, expired_root, FACTORY]) == "CN=root"
 
 
@@ -137,28 +139,28 @@ def test_rsa_signatures_are_verified(scheme: padding.PKCS1v15 | padding.PSS) -> 
 @pytest.mark.parametrize(
     ("leaf", "reason"),
     [
-        (Certified("tpm", Certified("factory"), EK), "no valid signature from 'CN=factory'"),
-        (Certified("tpm", FACTORY, EK, years=(2018, 2028)), "expired at 2028-01-01"),
-        (Certified("tpm", FACTORY, EK, years=(2031, 2040)), "not valid until 2031-01-01"),
-        (Certified("tpm", FACTORY, EK, years=(0, 2040)), "malformed validity period"),
-        (Certified("tpm", FACTORY, EK, uses_sha1=True), "signed with SHA-1"),
-        (Certified("tpm", FACTORY, [*EK, UNKNOWN_EXTENSION]), "critical extension 2.999.2"),
-        (Certified("tpm", FACTORY, [SIGNING, *EK]), "duplicate extension"),
-        (Certified("tpm", FACTORY, [*EK, filler(4096)]), "larger than 4096 bytes"),
+        (CertifiedKey("tpm", CertifiedKey("factory"), EK), "no valid signature from 'CN=factory'"),
+        (CertifiedKey("tpm", FACTORY, EK, years=(2018, 2028)), "expired at 2028-01-01"),
+        (CertifiedKey("tpm", FACTORY, EK, years=(2031, 2040)), "not valid until 2031-01-01"),
+        (CertifiedKey("tpm", FACTORY, EK, years=(0, 2040)), "malformed validity period"),
+        (CertifiedKey("tpm", FACTORY, EK, uses_sha1=True), "signed with SHA-1"),
+        (CertifiedKey("tpm", FACTORY, [*EK, UNKNOWN_EXTENSION]), "critical extension 2.999.2"),
+        (CertifiedKey("tpm", FACTORY, [SIGNING, *EK]), "duplicate extension"),
+        (CertifiedKey("tpm", FACTORY, [*EK, padding_extension(4096)]), "larger than 4096 bytes"),
         (
-            Certified("tpm", FACTORY, [extension("2.5.29.15", encode(3, bytes(3000)))]),
+            CertifiedKey("tpm", FACTORY, [extension("2.5.29.15", encode(3, bytes(3000)))]),
             "key_usage extension is larger than 256 bytes",
         ),
-        (Certified("tpm", FACTORY, EK * 11), "more than 32 extensions"),
-        (Certified("tpm" * 200, FACTORY, EK), "name longer than 512 bytes"),
-        (Certified("attestation key", FACTORY, [SIGNING]), "key usage"),
-        (Certified("attestation key", FACTORY, [SIGNING, ENDORSEMENT]), "key usage"),
-        (Certified("no usage", FACTORY, [basic_constraints()]), "key usage"),
-        (Certified("client", FACTORY, [KEY_AGREEMENT, extended_usage("1.3.6.1.5.5.7.3.2")]), "key usage"),
+        (CertifiedKey("tpm", FACTORY, EK * 11), "more than 32 extensions"),
+        (CertifiedKey("tpm" * 200, FACTORY, EK), "name longer than 512 bytes"),
+        (CertifiedKey("attestation key", FACTORY, [SIGNING]), "key usage"),
+        (CertifiedKey("attestation key", FACTORY, [SIGNING, ENDORSEMENT]), "key usage"),
+        (CertifiedKey("no usage", FACTORY, [basic_constraints()]), "key usage"),
+        (CertifiedKey("client", FACTORY, [KEY_AGREEMENT, extended_usage("1.3.6.1.5.5.7.3.2")]), "key usage"),
         (FACTORY, "key usage"),
     ],
 )
-def test_invalid_certificate_is_rejected_with_the_reason(leaf: Certified, reason: str) -> None:
+def test_invalid_certificate_is_rejected_with_the_reason(leaf: CertifiedKey, reason: str) -> None:
     with pytest.raises(CertificateError, match=reason):
         verify(leaf)
 
@@ -166,46 +168,46 @@ def test_invalid_certificate_is_rejected_with_the_reason(leaf: Certified, reason
 @pytest.mark.parametrize(
     ("ca", "reason"),
     [
-        (Certified("self-signed"), "'CN=self-signed' is not among the trusted"),
-        (Certified("root"), "no valid signature from 'CN=root'"),
-        (Certified("ca", Certified("root")), "CA 'CN=ca' has no valid signature from 'CN=root'"),
+        (CertifiedKey("self-signed"), "'CN=self-signed' is not among the trusted"),
+        (CertifiedKey("root"), "no valid signature from 'CN=root'"),
+        (CertifiedKey("ca", CertifiedKey("root")), "CA 'CN=ca' has no valid signature from 'CN=root'"),
         (TPM, "'CN=tpm' is not allowed to sign"),
-        (Certified("ca", ROOT, [filler(1)]), "'CN=ca' is not allowed to sign"),
-        (Certified("ca", ROOT, [basic_constraints(FALSE)]), "'CN=ca' is not allowed to sign"),
-        (Certified("ca", ROOT, [basic_constraints(TRUE), SIGNING]), "'CN=ca' is not allowed to sign"),
-        (Certified("ca", FACTORY), "path length limit of CA 'CN=factory'"),
-        (Certified("ca", ROOT, years=(2020, 2029)), "CA 'CN=ca' expired"),
-        (Certified("ca", ROOT, uses_sha1=True), "CA 'CN=ca' is signed with SHA-1"),
-        (Certified("ca", ROOT, [*CA, UNKNOWN_EXTENSION]), "critical extension"),
-        (Certified("ca", ROOT, [*CA, SERVER_USAGE]), "CA 'CN=ca' is restricted to other purposes"),
+        (CertifiedKey("ca", ROOT, [padding_extension(1)]), "'CN=ca' is not allowed to sign"),
+        (CertifiedKey("ca", ROOT, [basic_constraints(FALSE)]), "'CN=ca' is not allowed to sign"),
+        (CertifiedKey("ca", ROOT, [basic_constraints(TRUE), SIGNING]), "'CN=ca' is not allowed to sign"),
+        (CertifiedKey("ca", FACTORY), "path length limit of CA 'CN=factory'"),
+        (CertifiedKey("ca", ROOT, years=(2020, 2029)), "CA 'CN=ca' expired"),
+        (CertifiedKey("ca", ROOT, uses_sha1=True), "CA 'CN=ca' is signed with SHA-1"),
+        (CertifiedKey("ca", ROOT, [*CA, UNKNOWN_EXTENSION]), "critical extension"),
+        (CertifiedKey("ca", ROOT, [*CA, SERVER_USAGE]), "CA 'CN=ca' is restricted to other purposes"),
     ],
 )
-def test_forged_chain_from_the_tpm_is_rejected_with_the_reason(ca: Certified, reason: str) -> None:
-    lower_ca = Certified("lower", ca)
+def test_forged_chain_from_the_tpm_is_rejected_with_the_reason(ca: CertifiedKey, reason: str) -> None:
+    lower_ca = CertifiedKey("lower", ca)
     for issuer in (ca, lower_ca):
         with pytest.raises(CertificateError, match=reason):
-            verify(Certified("forged", issuer, EK), in_tpm=[lower_ca, ca])
+            verify(CertifiedKey("forged", issuer, EK), in_tpm=[lower_ca, ca])
 
 
 @pytest.mark.parametrize("usage", [ENDORSEMENT_USAGE, "2.23.133.8.12", "2.5.29.37.0"])
 def test_intermediate_from_the_tpm_may_have_a_tcg_or_unrestricted_usage(usage: str) -> None:
-    ca = Certified("ca", ROOT, [*CA, extended_usage(usage)])
-    assert verify(Certified("tpm", ca, EK), in_tpm=[ca]) == "CN=root"
+    ca = CertifiedKey("ca", ROOT, [*CA, extended_usage(usage)])
+    assert verify(CertifiedKey("tpm", ca, EK), in_tpm=[ca]) == "CN=root"
 
 
 def test_configured_ca_is_trusted_regardless_of_its_usage() -> None:
-    ca = Certified("ca", ROOT, [*CA, SERVER_USAGE])
-    assert verify(Certified("tpm", ca, EK), [ROOT, ca], in_tpm=[ca]) == "CN=root"
+    ca = CertifiedKey("ca", ROOT, [*CA, SERVER_USAGE])
+    assert verify(CertifiedKey("tpm", ca, EK), [ROOT, ca], in_tpm=[ca]) == "CN=root"
 
 
 @pytest.mark.parametrize("is_configured", [True, False])
 def test_name_constraints_apply_to_the_subject_and_alternative_names(is_configured: bool) -> None:
     allowed, other = (sequence(encode(0xA4, common_name(name))) for name in ("tpm", "other"))
     constraints = extension("2.5.29.30", sequence(encode(0xA0, allowed)), critical=b"")
-    ca = Certified("ca", ROOT, [*CA, constraints])
+    ca = CertifiedKey("ca", ROOT, [*CA, constraints])
 
     def verify_names(subject: str, alternative_names: bytes) -> str:
-        leaf = Certified(subject, ca, [*EK, extension("2.5.29.17", alternative_names)])
+        leaf = CertifiedKey(subject, ca, [*EK, extension("2.5.29.17", alternative_names)])
         return verify(leaf, [ROOT, ca] if is_configured else [ROOT], in_tpm=[ca])
 
     assert verify_names("tpm", allowed) == "CN=root"
@@ -217,12 +219,12 @@ def test_name_constraints_apply_to_the_subject_and_alternative_names(is_configur
 
 
 def test_malformed_alternative_names_are_ignored_without_name_constraints() -> None:
-    assert verify(Certified("tpm", FACTORY, [*EK, extension("2.5.29.17", NULL)])) == "CN=root"
+    assert verify(CertifiedKey("tpm", FACTORY, [*EK, extension("2.5.29.17", NULL)])) == "CN=root"
 
 
 def test_configured_ca_expires() -> None:
     with pytest.raises(CertificateError, match="CA 'CN=root' expired"):
-        verify(TPM, [FACTORY, Certified("root", key=ROOT.key, years=(2010, 2020))])
+        verify(TPM, [FACTORY, CertifiedKey("root", key=ROOT.key, years=(2010, 2020))])
 
 
 def test_intermediates_are_limited_and_garbage_is_ignored() -> None:
@@ -246,7 +248,7 @@ def test_manufacturer_bundle_must_contain_only_cas_with_their_roots() -> None:
         ("", "valid PEM certificates"),
         (ROOT.pem + FACTORY.pem.replace("MII", "AII", 1), r"malformed \(number 2 of 2\)"),
         (FACTORY.pem, "not a chain to its root CA: the issuer 'CN=root' is not among"),
-        (FACTORY.pem + Certified("root").pem, "no valid signature from 'CN=root'"),
+        (FACTORY.pem + CertifiedKey("root").pem, "no valid signature from 'CN=root'"),
         (ROOT.pem + FACTORY.pem + TPM.pem, "not a CA certificate"),
         (ROOT.pem * (MAX_MANUFACTURER_CAS + 1), "split them"),
     ):

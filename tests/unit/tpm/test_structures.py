@@ -53,7 +53,7 @@ def signature_of(data: bytes) -> bytes:
     return pack_uint16(ECDSA, HASH_IDS["sha256"]) + pack_tpm2b(r.to_bytes(32)) + pack_tpm2b(s.to_bytes(32))
 
 
-def changed(data: bytes) -> st.SearchStrategy[bytes]:
+def mutations_of(data: bytes) -> st.SearchStrategy[bytes]:
     """The data with a few bytes overwritten or added, or cut short."""
     offsets = st.integers(0, len(data))
     overwritten = st.builds(
@@ -62,13 +62,13 @@ def changed(data: bytes) -> st.SearchStrategy[bytes]:
     return (overwritten | offsets.map(lambda at: data[:at])).filter(lambda each: each != data)
 
 
-@given(changed(RSA_PUBLIC) | changed(PUBLICS[KeyKind.ENDORSEMENT].data))
+@given(mutations_of(RSA_PUBLIC) | mutations_of(PUBLICS[KeyKind.ENDORSEMENT].data))
 def test_any_key_gets_a_credential_or_is_rejected(data: bytes) -> None:
     with suppress(StructureError):
         assert make_credential(Public.parse(data), SIGNER.name, bytes(32)).blob
 
 
-@given(changed(ATTEST))
+@given(mutations_of(ATTEST))
 def test_modified_statement_is_rejected_and_parsed_safely_if_signed_again(data: bytes) -> None:
     with pytest.raises(StructureError):
         verify_attest(SIGNER, data, signature_of(ATTEST))
@@ -76,7 +76,7 @@ def test_modified_statement_is_rejected_and_parsed_safely_if_signed_again(data: 
         verify_attest(SIGNER, data, signature_of(data))
 
 
-@given(changed(signature_of(ATTEST)))
+@given(mutations_of(signature_of(ATTEST)))
 def test_modified_signature_is_rejected(signature: bytes) -> None:
     with pytest.raises(StructureError):
         verify_attest(SIGNER, ATTEST, signature)

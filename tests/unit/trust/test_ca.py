@@ -25,7 +25,7 @@ from souverix.trust.keys import SigningKey, new_tls_key
 from tests.support.builders.certificates import TRUST_DOMAIN, CertificateTree
 
 
-def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
+def issue_certificate(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
@@ -41,7 +41,7 @@ def test_controller_certificate_has_the_domain_name_and_the_requested_sans(certi
     )
     name = f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
     assert get_dns_names(leaf) == (name, f"_nodes.{name}", below)
-    relay = issued(zone, certificate_tree, Kind.RELAY, "r1")
+    relay = issue_certificate(zone, certificate_tree, Kind.RELAY, "r1")
     assert get_dns_names(relay) == (f"_nodes.{name}",)
     assert describe(leaf)["serves"] == [*get_dns_names(leaf), "127.0.0.1", "::1"]
     usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -81,7 +81,7 @@ def test_custom_dns_names_must_be_permitted_by_every_ca_in_the_chain(certificate
 
 def test_validity_is_backdated_and_capped_by_the_ca_lifetime(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
-    leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
+    leaf = issue_certificate(zone, certificate_tree, Kind.NODE, "n1")
     begins = certificate_tree.made_at - BACKDATE_MARGIN
     assert abs(leaf.not_valid_before_utc - begins) < timedelta(seconds=1)
     ends = certificate_tree.made_at + timedelta(hours=24)

@@ -23,11 +23,11 @@ from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
 from souverix.trust.succession import apply_trust_bundle
 from souverix.v1.trust_pb2 import TrustBundle
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)
-STOLEN, REBUILT = (authority_below(ROOT, "global", NOW, generation) for generation in (1, 2))
+STOLEN, REBUILT = (create_child_ca(ROOT, "global", NOW, generation) for generation in (1, 2))
 
 
 def parse_chain(text: str) -> list[CaRef]:
@@ -69,13 +69,13 @@ def test_only_a_superseding_certificate_raises_the_generation() -> None:
 
 
 def test_a_stolen_parent_cannot_use_up_its_childs_generations() -> None:
-    planted = authority_below(STOLEN, "zone", NOW, MAX_GENERATION).certificate
+    planted = create_child_ca(STOLEN, "zone", NOW, MAX_GENERATION).certificate
     signed_again = REBUILT.issue_successor(planted.public_key(), planted, NOW)
     assert get_generation(signed_again) < next_generation([planted], NOW) < MAX_GENERATION
 
 
 def test_a_ca_cannot_raise_its_own_generation() -> None:
-    inflated = authority_below(IssuingCa(STOLEN.key, ROOT.certificates), "global", NOW, 99)
+    inflated = create_child_ca(IssuingCa(STOLEN.key, ROOT.certificates), "global", NOW, 99)
     assert get_ca_refs((inflated.certificate, *STOLEN.certificates)) == get_ca_refs(STOLEN.certificates)
 
 
@@ -88,7 +88,7 @@ def test_a_replaced_ca_cannot_move_machines() -> None:
 
 
 def test_a_trust_bundle_cannot_lower_the_holders_generations() -> None:
-    zone, key = authority_below(STOLEN, "zone", NOW), new_tls_key()
+    zone, key = create_child_ca(STOLEN, "zone", NOW), new_tls_key()
     leaf = zone.issue(key.public_key(), Kind.NODE, "edge", NOW)
     signed_again = REBUILT.issue_successor(zone.key.public_key(), zone.certificate, NOW)
     credentials = Credentials(key, (leaf, *zone.intermediates), ROOT.certificates)
@@ -97,7 +97,7 @@ def test_a_trust_bundle_cannot_lower_the_holders_generations() -> None:
         assert credentials.generations == (2, 0)
 
 
-ZONE = authority_below(REBUILT, "zone", NOW)
+ZONE = create_child_ca(REBUILT, "zone", NOW)
 ZONE_NAME, ZONE_ADDRESS = "zone.global.fleet.example", "192.0.2.7"
 
 
@@ -121,7 +121,7 @@ def test_an_address_follows_a_ca_key_to_another_domain_until_the_ca_is_replaced(
     pins = CaPins()
     answer_as_another_domain(REBUILT, ZONE_ADDRESS, pins)
 
-    pins.learn(get_ca_refs(authority_below(REBUILT, "zone", NOW, 1).certificates))
+    pins.learn(get_ca_refs(create_child_ca(REBUILT, "zone", NOW, 1).certificates))
 
     with pytest.raises(CertificateRejected, match="was the controller"):
         answer_as_another_domain(REBUILT, ZONE_ADDRESS, pins)
@@ -139,7 +139,7 @@ def test_an_address_follows_a_moved_site_but_never_returns_to_its_former_domain(
 
 def test_a_client_that_knows_only_a_moved_sites_replacement_rejects_the_former_domain() -> None:
     with pytest.raises(CertificateRejected, match="was the controller"):
-        contact(ZONE, CaPins(), previous=authority_below(REBUILT, "moved", NOW, 2))
+        contact(ZONE, CaPins(), previous=create_child_ca(REBUILT, "moved", NOW, 2))
 
 
 def test_a_client_rejects_a_domain_that_it_cannot_pin(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,7 +153,7 @@ def test_a_join_response_file_must_be_as_new_as_its_token() -> None:
     details = JoinTokenDetails(root_sha256=sha256(root).digest(), path=["global"], name="zone", ca_generations=[2])
 
     def join(parent: IssuingCa) -> None:
-        ca = authority_below(parent, "zone", NOW, 99)
+        ca = create_child_ca(parent, "zone", NOW, 99)
         grant = ChildGrant(certificates=map(to_der, ca.certificates), roots=[root])
         verify_grant(grant, Token("global.id.secret", details), ca.key)
 
@@ -218,7 +218,7 @@ def test_other_domains_cannot_supersede_the_key_of_a_moved_site() -> None:
     contact(ZONE, pins)
     contact(moved, pins)
 
-    for ca in (ZONE, certify_zone_key(authority_below(REBUILT, "thief", NOW), "moved", 9)):
+    for ca in (ZONE, certify_zone_key(create_child_ca(REBUILT, "thief", NOW), "moved", 9)):
         pins.revoke(get_ca_refs(ca.certificates))
 
     contact(moved, pins)

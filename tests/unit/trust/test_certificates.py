@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRejected, Reason, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.support.builders.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, create_child_ca
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def zone(certificate_tree: CertificateTree) -> IssuingCa:
     return certificate_tree.authorities["edge-zone-a1"]
 
 
-def presented(
+def issue_chain(
     authority: IssuingCa, at: datetime, kind: Kind = Kind.NODE, name: str = "n1"
 ) -> tuple[x509.Certificate, ...]:
     leaf = authority.issue(new_tls_key().public_key(), kind, name, at)
@@ -47,7 +47,7 @@ def reason_of(chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: da
     return refused.value.reason
 
 
-def forged(
+def forge_certificate(
     issuer: IssuingCa,
     uris: list[str],
     *,
@@ -84,7 +84,7 @@ def forged(
 def test_chain_is_valid_in_any_order_and_with_the_root_included(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    leaf, *above = presented(zone, certificate_tree.made_at)
+    leaf, *above = issue_chain(zone, certificate_tree.made_at)
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     straight = verify_chain((leaf, *above), roots, at)
     assert verify_chain((leaf, *reversed(above), *roots), roots, at) == straight
@@ -96,7 +96,7 @@ def test_chain_is_valid_in_any_order_and_with_the_root_included(
 def test_chain_is_valid_only_while_every_certificate_is_valid(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    chain = presented(zone, certificate_tree.made_at)
+    chain = issue_chain(zone, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at - timedelta(days=1)) is (Reason.NOT_YET_VALID)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(hours=25)) is (Reason.EXPIRED)
     old = certificate_tree.authorities["region-a"]
@@ -105,20 +105,20 @@ def test_chain_is_valid_only_while_every_certificate_is_valid(
         brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, lifetime=timedelta(minutes=1)
     )
     authority = IssuingCa(brief_key, (brief, *old.certificates))
-    chain = presented(authority, certificate_tree.made_at)
+    chain = issue_chain(authority, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(minutes=2)) is (Reason.EXPIRED)
 
 
 def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTree) -> None:
     root = new_root(new_tls_key(), "souverix.test", "global", certificate_tree.made_at)
-    stranger = authority_below(root, "global", certificate_tree.made_at)
-    chain = presented(stranger, certificate_tree.made_at)
+    stranger = create_child_ca(root, "global", certificate_tree.made_at)
+    chain = issue_chain(stranger, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree) is Reason.UNKNOWN_ISSUER
     assert reason_of((*chain, *root.certificates), certificate_tree) is Reason.UNKNOWN_ISSUER
 
 
 def test_missing_and_unrelated_certificates_are_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    leaf, own, *above = presented(zone, certificate_tree.made_at)
+    leaf, own, *above = issue_chain(zone, certificate_tree.made_at)
     assert reason_of((leaf, *above), certificate_tree) is Reason.UNKNOWN_ISSUER
     alien = certificate_tree.authorities["region-b"].certificate
     assert reason_of((leaf, own, *above, alien), certificate_tree) is Reason.MALFORMED
@@ -132,7 +132,7 @@ def test_ca_can_issue_identities_only_for_its_own_domain(certificate_tree: Certi
         "spiffe://souverix.test/edge-zone-a2/node/n1",
         "spiffe://elsewhere.test/edge-zone-a1/node/n1",
     ):
-        _, leaf = forged(zone, [uri])
+        _, leaf = forge_certificate(zone, [uri])
         assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
@@ -142,8 +142,8 @@ def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     """Its chain is good, but by another path; who knows the domain's authority is not deceived."""
     claimed = ["spiffe://souverix.test/region-b/ca/region-b"]
     below = ["x.edge-zone-a1.region-a.global.souverix.test"]
-    false_region, _ = forged(zone, claimed, ca=True, permitted=below)
-    _, leaf = forged(false_region, ["spiffe://souverix.test/region-b/user/admin"])
+    false_region, _ = forge_certificate(zone, claimed, ca=True, permitted=below)
+    _, leaf = forge_certificate(false_region, ["spiffe://souverix.test/region-b/user/admin"])
     at, roots = certificate_tree.made_at, certificate_tree.root.certificates
     chain = verify_chain((leaf, *false_region.intermediates), roots, at)
     assert chain.path == ("global", "region-a", "edge-zone-a1", "region-b")
@@ -153,7 +153,7 @@ def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
 
 
 def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    _, leaf = forged(
+    _, leaf = forge_certificate(
         zone,
         ["spiffe://souverix.test/edge-zone-a1/controller/a1-control"],
         names=[x509.DNSName("region-a.global.souverix.test")],
@@ -161,8 +161,8 @@ def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree,
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
     own = ["spiffe://souverix.test/cluster-1/ca/cluster-1"]
     for permitted in (None, ["region-a.global.souverix.test"]):
-        cluster, _ = forged(zone, own, ca=True, permitted=permitted)
-        _, leaf = forged(cluster, ["spiffe://souverix.test/cluster-1/node/n1"])
+        cluster, _ = forge_certificate(zone, own, ca=True, permitted=permitted)
+        _, leaf = forge_certificate(cluster, ["spiffe://souverix.test/cluster-1/node/n1"])
         assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
@@ -173,8 +173,8 @@ def test_leaf_cannot_issue_certificates(certificate_tree: CertificateTree, zone:
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", False),
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", None),
     ):
-        node, _ = forged(zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"])
-        _, leaf = forged(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
+        node, _ = forge_certificate(zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"])
+        _, leaf = forge_certificate(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
         chain = (leaf, *node.intermediates)
         assert reason_of(chain, certificate_tree) is Reason.ISSUER_NOT_CA
 
@@ -197,14 +197,14 @@ def test_ca_certificate_cannot_authenticate_a_client(certificate_tree: Certifica
 def test_certificate_must_contain_exactly_one_identity(
     certificate_tree: CertificateTree, zone: IssuingCa, uris: list[str]
 ) -> None:
-    _, leaf = forged(zone, uris)
+    _, leaf = forge_certificate(zone, uris)
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.NO_IDENTITY
 
 
 def test_leaf_is_verified_only_against_known_cas(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     at = certificate_tree.made_at
-    leaf = presented(zone, at)[0]
-    renewed = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
+    leaf = issue_chain(zone, at)[0]
+    renewed = create_child_ca(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
     assert check_issued(leaf, [renewed.certificate, zone.certificate], at) == zone.certificate
     for known in ([], [renewed.certificate], [certificate_tree.root.certificate]):
         with pytest.raises(CertificateRejected) as refused:
@@ -240,7 +240,7 @@ def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None
 
 
 def test_invalid_x509_version_is_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    leaf, *_ = presented(zone, certificate_tree.made_at)
+    leaf, *_ = issue_chain(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
     assert version_3 in to_der(leaf)
     with pytest.raises(CertificateRejected) as refused:
@@ -250,7 +250,7 @@ def test_invalid_x509_version_is_rejected(certificate_tree: CertificateTree, zon
 
 def test_mutated_certificate_is_rejected_without_crashing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     chance = Random(4)
-    leaf, *above = presented(zone, certificate_tree.made_at)
+    leaf, *above = issue_chain(zone, certificate_tree.made_at)
     good = to_der(leaf)
     for _ in range(500):
         bad = bytearray(good)

@@ -15,7 +15,7 @@ from souverix.tpm.certificates import parse_certificate
 from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import parse_der, parse_pem
 from souverix.trust.errors import CertificateRejected
-from tests.unit.tpm.certificate_shapes import Certified, encode, oid, sequence
+from tests.unit.tpm.certificate_shapes import CertifiedKey, encode, oid, sequence
 
 
 @pytest.fixture
@@ -24,16 +24,16 @@ def key_der() -> bytes:
 
 
 @pytest.fixture
-def certificate(key_der: bytes) -> Certified:
-    return Certified("client", public_key=SimpleNamespace(public_bytes=lambda *_: key_der))
+def certificate(key_der: bytes) -> CertifiedKey:
+    return CertifiedKey("client", public_key=SimpleNamespace(public_bytes=lambda *_: key_der))
 
 
-def test_tpm_certificate(certificate: Certified) -> None:
+def test_tpm_certificate(certificate: CertifiedKey) -> None:
     with pytest.raises(CertificateError, match="unsupported key type"):
         parse_certificate(certificate.der)
 
 
-def test_client_certificate(certificate: Certified) -> None:
+def test_client_certificate(certificate: CertifiedKey) -> None:
     with pytest.raises(CertificateRejected, match=r"unsupported key type: 1\.2\.3\.4"):
         parse_der(certificate.der)
     with pytest.raises(CertificateRejected, match=r"unsupported key type: 1\.2\.3\.4"):

@@ -39,7 +39,7 @@ def line(tree: CertificateTree, length: int) -> list[x509.Certificate]:
     return made
 
 
-def hashed(certificate: x509.Certificate) -> bytes:
+def sha256_fingerprint(certificate: x509.Certificate) -> bytes:
     return certificate.fingerprint(hashes.SHA256())
 
 
@@ -54,7 +54,7 @@ def test_renewed_certificate_lists_its_predecessors_and_lineage_start(certificat
     first, second, third = line(certificate_tree, 3)
     again = parse_der(to_der(third))
     began = first.not_valid_before_utc
-    assert get_lineage(again) == (began, began + 2 * HOUR, (hashed(second), hashed(first)))
+    assert get_lineage(again) == (began, began + 2 * HOUR, (sha256_fingerprint(second), sha256_fingerprint(first)))
     assert describe(again)["renewed_from"] == [fingerprint(second), fingerprint(first)]
     authority = certificate_tree.authorities["region-a"]
     chain = (again, *authority.intermediates)
@@ -65,8 +65,8 @@ def test_long_lineage_retains_the_first_and_last_entries(certificate_tree: Certi
     made = line(certificate_tree, MAX_RENEWED_FROM + 4)
     began, _, renewed_from = get_lineage(made[-1])
     assert began == made[0].not_valid_before_utc
-    latest = [hashed(each) for each in reversed(made[-MAX_RENEWED_FROM:-1])]
-    assert list(renewed_from) == [*latest, hashed(made[0])]
+    latest = [sha256_fingerprint(each) for each in reversed(made[-MAX_RENEWED_FROM:-1])]
+    assert list(renewed_from) == [*latest, sha256_fingerprint(made[0])]
 
 
 def test_certificate_renewed_under_a_fast_clock_is_valid_and_due_for_renewal(certificate_tree: CertificateTree) -> None:
@@ -94,7 +94,7 @@ def test_renewed_certificates_use_only_standard_extensions(certificate_tree: Cer
     """Go rejects a whole certificate if an extension's OID has a large arc, and the project has no arc of its own."""
     ca = certificate_tree.authorities["global"].certificate
     renewed_ca = certificate_tree.root.issue_successor(ca.public_key(), ca, certificate_tree.made_at)
-    assert get_lineage(renewed_ca).renewed_from == (hashed(ca),)
+    assert get_lineage(renewed_ca).renewed_from == (sha256_fingerprint(ca),)
     for certificate in (ca, renewed_ca, *line(certificate_tree, 2)):
         for extension in certificate.extensions:
             assert extension.oid in vars(ExtensionOID).values()
@@ -111,7 +111,7 @@ def test_a_request_cannot_choose_its_lineage(certificate_tree: CertificateTree) 
     key = verify_csr(request.public_bytes(Encoding.DER))
     assert get_lineage(authority.issue(key, Kind.NODE, "n1", now)).renewed_from == ()
     renewed = authority.issue(key, Kind.NODE, "n1", now, renewed_from=own)
-    assert get_lineage(renewed).renewed_from == (hashed(own),)
+    assert get_lineage(renewed).renewed_from == (sha256_fingerprint(own),)
 
 
 def with_qualifiers(*values: str) -> x509.Certificate:

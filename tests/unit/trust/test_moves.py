@@ -11,13 +11,13 @@ from souverix.trust.ca import CA_LIFETIME, IssuingCa, new_root
 from souverix.trust.ca_pins import CaPins
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 NOW = datetime.now(UTC)
 ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)
-GLOBAL = authority_below(ROOT, "global", NOW)
-A, B = (authority_below(GLOBAL, region, NOW) for region in "ab")
-ZONE = authority_below(A, "zone", NOW)
+GLOBAL = create_child_ca(ROOT, "global", NOW)
+A, B = (create_child_ca(GLOBAL, region, NOW) for region in "ab")
+ZONE = create_child_ca(A, "zone", NOW)
 MOVED = ("global", "b", "zone-b")
 
 
@@ -26,7 +26,7 @@ def follow(*notices: MoveNotice, since: datetime = NOW) -> tuple[str, ...]:
 
 
 def test_a_machine_follows_two_moves_that_it_has_missed() -> None:
-    second = sign_notice(authority_below(B, "zone-b", NOW), ("global", "zone-c"))
+    second = sign_notice(create_child_ca(B, "zone-b", NOW), ("global", "zone-c"))
     assert follow(sign_notice(ZONE, MOVED)) == MOVED
     assert follow(sign_notice(ZONE, MOVED), second) == ("global", "zone-c")
     assert follow(second) == ZONE.path
@@ -36,13 +36,13 @@ def stranger() -> IssuingCa:
     """Returns an authority with the zone's path, under another root."""
     authority = new_root(new_tls_key(), "fleet.example", "global", NOW)
     for domain in ZONE.path:
-        authority = authority_below(authority, domain, NOW)
+        authority = create_child_ca(authority, domain, NOW)
     return authority
 
 
 @pytest.mark.parametrize(
     "signer",
-    [A, B, authority_below(B, "zone", NOW), stranger()],
+    [A, B, create_child_ca(B, "zone", NOW), stranger()],
     ids=["the old region", "the new region", "a namesake", "another federation"],
 )
 def test_other_signers_cannot_move_a_machine(signer: IssuingCa) -> None:

@@ -23,13 +23,13 @@ from souverix.trust.succession import (
     write_credentials,
 )
 from souverix.v1.trust_pb2 import TrustBundle
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 NOW = datetime.now(UTC)
 FIRST, SECOND, THIRD, STRANGER = (new_root(new_tls_key(), "fleet.example", "global", NOW) for _ in range(4))
 LINE = [sign_succession(FIRST, SECOND.certificate), sign_succession(SECOND, THIRD.certificate)]
-TOP = authority_below(FIRST, "global", NOW)
-ZONE = authority_below(TOP, "zone", NOW)
+TOP = create_child_ca(FIRST, "global", NOW)
+ZONE = create_child_ca(TOP, "zone", NOW)
 
 
 def roots(*authorities: IssuingCa) -> list[bytes]:
@@ -85,7 +85,7 @@ def test_chain_to_an_unverifiable_root_changes_nothing() -> None:
 
 
 def test_holder_with_a_replaced_ca_retains_its_root_until_renewal() -> None:
-    zone = authority_below(authority_below(SECOND, "global", NOW), "zone", NOW)
+    zone = create_child_ca(create_child_ca(SECOND, "global", NOW), "zone", NOW)
     bundle = TrustBundle(roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates))
     after = apply_trust_bundle(node(), bundle)
     assert after.roots == (SECOND.certificate, FIRST.certificate)

@@ -64,7 +64,7 @@ def keys_of(provider: Provider) -> TokenKeys:
     return parse_keys(provider.key_set())
 
 
-def refusal(provider: Provider, token: str, now: datetime = NOW, **changed: Any) -> TokenReason:
+def rejection_reason(provider: Provider, token: str, now: datetime = NOW, **changed: Any) -> TokenReason:
     with pytest.raises(TokenRejected) as refused:
         verify_token(token, keys_of(provider), rules(**changed), now)
     return refused.value.reason
@@ -139,20 +139,20 @@ def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None
     ids=str,
 )
 def test_invalid_groups_do_not_affect_valid_groups(provider: Provider, told: Any, groups: tuple[str, ...]) -> None:
-    person = verify_token(signed(provider, groups=told), keys_of(provider), rules(), NOW)
+    person = verify_token(sign_raw_claims(provider, groups=told), keys_of(provider), rules(), NOW)
     assert (person.principal, person.groups) == ("oidc:alice@corp", groups)
 
 
 def test_number_of_groups_is_bounded(provider: Provider) -> None:
     many = [f"g{number}" for number in range(MAX_GROUPS + 1)]
-    assert refusal(provider, signed(provider, groups=many)) is TokenReason.TOO_MANY_GROUPS
+    assert rejection_reason(provider, sign_raw_claims(provider, groups=many)) is TokenReason.TOO_MANY_GROUPS
 
 
 def test_email_address_must_be_verified_by_the_provider(provider: Provider) -> None:
     address = "alice@example.com"
     for verified in (False, None, "true"):
         token = provider.token(at=NOW, email=address, email_verified=verified)
-        assert refusal(provider, token, name_claim="email") is TokenReason.IDENTITY_MISSING
+        assert rejection_reason(provider, token, name_claim="email") is TokenReason.IDENTITY_MISSING
     token = provider.token(at=NOW, email=address, email_verified=True)
     person = verify_token(token, keys_of(provider), rules(name_claim="email"), NOW)
     assert person.principal == "oidc:alice@example.com@corp"
@@ -161,20 +161,20 @@ def test_email_address_must_be_verified_by_the_provider(provider: Provider) -> N
 # How it is signed.
 
 
-def unsigned(provider: Provider, header: dict[str, Any], signature: bytes = b"") -> str:
+def unsigned_token(provider: Provider, header: dict[str, Any], signature: bytes = b"") -> str:
     """A token with a header of choice, the claims of a good one, and whatever for a signature."""
     claims = provider.token(at=NOW).split(".")[1]
-    return f"{encoded(json.dumps(header).encode())}.{claims}.{encoded(signature)}"
+    return f"{base64url(json.dumps(header).encode())}.{claims}.{base64url(signature)}"
 
 
-def encoded(data: bytes) -> str:
+def base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "NONE", "", None, 7, "HS256", "ES256K"])
 def test_unsigned_and_hmac_tokens_are_rejected(provider: Provider, algorithm: Any) -> None:
-    token = unsigned(provider, {"alg": algorithm, "kid": "k1"}, b"anything")
-    assert refusal(provider, token) in (TokenReason.ALGORITHM, TokenReason.MALFORMED)
+    token = unsigned_token(provider, {"alg": algorithm, "kid": "k1"}, b"anything")
+    assert rejection_reason(provider, token) in (TokenReason.ALGORITHM, TokenReason.MALFORMED)
 
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS512"])
@@ -187,35 +187,35 @@ def test_public_key_cannot_be_used_as_an_hmac_secret(algorithm: str) -> None:
         public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
         json.dumps(provider.public("k1")).encode(),
     ):
-        head, claims, _ = unsigned(provider, {"alg": algorithm, "kid": "k1"}).split(".")
+        head, claims, _ = unsigned_token(provider, {"alg": algorithm, "kid": "k1"}).split(".")
         digest = hashlib.sha256 if algorithm == "HS256" else hashlib.sha512
         signature = hmac.new(secret, f"{head}.{claims}".encode(), digest).digest()
-        token = f"{head}.{claims}.{encoded(signature)}"
-        assert refusal(provider, token) is TokenReason.ALGORITHM
+        token = f"{head}.{claims}.{base64url(signature)}"
+        assert rejection_reason(provider, token) is TokenReason.ALGORITHM
 
 
 def test_key_is_valid_only_for_its_own_algorithm() -> None:
     provider = Provider(rsa_key(), "RS256")
     other = Provider(rsa_key(), "PS256")
-    assert refusal(provider, other.token(at=NOW)) is TokenReason.ALGORITHM
+    assert rejection_reason(provider, other.token(at=NOW)) is TokenReason.ALGORITHM
     elliptic = Provider(algorithm="ES256")
-    assert refusal(provider, elliptic.token(at=NOW)) is TokenReason.ALGORITHM
+    assert rejection_reason(provider, elliptic.token(at=NOW)) is TokenReason.ALGORITHM
 
 
 def test_different_key_with_the_same_id_is_rejected(provider: Provider) -> None:
-    assert refusal(provider, Provider().token(at=NOW)) is TokenReason.SIGNATURE
+    assert rejection_reason(provider, Provider().token(at=NOW)) is TokenReason.SIGNATURE
 
 
 def test_key_embedded_in_the_token_is_ignored(provider: Provider) -> None:
     stranger = Provider()
     token = stranger.token(at=NOW, header={"jwk": stranger.public("k1"), "jku": "https://evil"})
-    assert refusal(provider, token) is TokenReason.SIGNATURE
+    assert rejection_reason(provider, token) is TokenReason.SIGNATURE
 
 
 @pytest.mark.parametrize("key_id", ["k2", "", "../k1", None, "x" * 5000])
 def test_a_key_that_is_not_in_the_file_is_unknown(provider: Provider, key_id: str | None) -> None:
     header = {"alg": "ES256"} | ({} if key_id is None else {"kid": key_id})
-    assert refusal(provider, unsigned(provider, header)) is TokenReason.UNKNOWN_KEY
+    assert rejection_reason(provider, unsigned_token(provider, header)) is TokenReason.UNKNOWN_KEY
 
 
 @pytest.mark.parametrize("part", [0, 1, 2])
@@ -225,12 +225,12 @@ def test_any_modified_part_is_rejected(provider: Provider, part: int) -> None:
         changed = parts.copy()
         old = changed[part][place]
         changed[part] = changed[part][:place] + ("A" if old != "A" else "B") + parts[part][place + 1 :]
-        assert refusal(provider, ".".join(changed))
+        assert rejection_reason(provider, ".".join(changed))
 
 
 def test_unknown_critical_header_is_rejected(provider: Provider) -> None:
     token = provider.token(at=NOW, header={"crit": ["exp"], "exp": 1})
-    assert refusal(provider, token) is TokenReason.MALFORMED
+    assert rejection_reason(provider, token) is TokenReason.MALFORMED
 
 
 # What it says.
@@ -238,14 +238,14 @@ def test_unknown_critical_header_is_rejected(provider: Provider) -> None:
 
 def test_wrong_issuer_or_audience_is_rejected(provider: Provider) -> None:
     for issuer in (ISSUER + "/", ISSUER.upper(), "https://evil", [ISSUER], 7):
-        reason = refusal(provider, signed(provider, iss=issuer))
+        reason = rejection_reason(provider, sign_raw_claims(provider, iss=issuer))
         assert reason is TokenReason.ISSUER, issuer
     for audience in ("souveri", "souverix ", ["a", "b"], [], {"souverix": 1}, 7):
-        reason = refusal(provider, signed(provider, aud=audience))
+        reason = rejection_reason(provider, sign_raw_claims(provider, aud=audience))
         assert reason in (TokenReason.AUDIENCE, TokenReason.CLAIM_MISSING), audience
 
 
-def signed(provider: Provider, **claims: Any) -> str:
+def sign_raw_claims(provider: Provider, **claims: Any) -> str:
     """With claims that a careful library would not write."""
     key, algorithm = provider.keys["k1"]
     good = jwt.decode(provider.token(at=NOW), options={"verify_signature": False})
@@ -256,12 +256,12 @@ def signed(provider: Provider, **claims: Any) -> str:
 @pytest.mark.parametrize("claim", ["iss", "aud", "exp", "iat", "sub"])
 def test_every_required_claim_is_enforced(provider: Provider, claim: str) -> None:
     token = provider.token(at=NOW, without=claim)
-    assert refusal(provider, token) is TokenReason.CLAIM_MISSING
+    assert rejection_reason(provider, token) is TokenReason.CLAIM_MISSING
 
 
 @pytest.mark.parametrize("name", ["", "a b", "al\nice", "ünal", "x" * 124, 7, ["alice"], {}, None])
 def test_name_that_is_invalid_in_role_bindings_is_rejected(provider: Provider, name: Any) -> None:
-    reason = refusal(provider, signed(provider, sub=name))
+    reason = rejection_reason(provider, sign_raw_claims(provider, sub=name))
     assert reason in (TokenReason.IDENTITY_MISSING, TokenReason.MALFORMED, TokenReason.CLAIM_MISSING)
 
 
@@ -274,54 +274,54 @@ def test_token_expires_with_a_clock_skew_allowance(provider: Provider) -> None:
     assert verify_token(token, good, rules(), NOW + 11 * MINUTE)
     assert verify_token(token, good, rules(), NOW - MINUTE)
     late = NOW + 11 * MINUTE + timedelta(seconds=1)
-    assert refusal(provider, token, late) is TokenReason.EXPIRED
+    assert rejection_reason(provider, token, late) is TokenReason.EXPIRED
     early = NOW - MINUTE - timedelta(seconds=1)
-    assert refusal(provider, token, early) is TokenReason.NOT_YET_VALID
+    assert rejection_reason(provider, token, early) is TokenReason.NOT_YET_VALID
 
 
 def test_token_is_rejected_before_its_start_time(provider: Provider) -> None:
     token = provider.token(at=NOW, nbf=int((NOW + 2 * MINUTE).timestamp()))
-    assert refusal(provider, token) is TokenReason.NOT_YET_VALID
+    assert rejection_reason(provider, token) is TokenReason.NOT_YET_VALID
     assert verify_token(token, keys_of(provider), rules(), NOW + MINUTE)
 
 
 def test_excessive_or_zero_lifetime_is_rejected(provider: Provider) -> None:
     for lifetime in (61 * MINUTE, 20000 * 60 * MINUTE, timedelta(), -5 * MINUTE):
         token = provider.token(at=NOW, lifetime=lifetime)
-        assert refusal(provider, token) is TokenReason.LIFETIME_TOO_LONG
+        assert rejection_reason(provider, token) is TokenReason.LIFETIME_TOO_LONG
 
 
 @pytest.mark.parametrize("value", ["soon", True, None, [], -1, 1e400, 10**30, float("nan")])
 def test_invalid_timestamp_is_rejected(provider: Provider, value: Any) -> None:
     for claim in ("exp", "iat", "nbf"):
-        reason = refusal(provider, signed(provider, **{claim: value}))
+        reason = rejection_reason(provider, sign_raw_claims(provider, **{claim: value}))
         assert reason in (TokenReason.MALFORMED, TokenReason.CLAIM_MISSING), claim
 
 
 # Garbage.
 
-DEEP = encoded(b"[" * 5000)
-LONG_NUMBER = encoded(b'{"alg":' + b"9" * 4900 + b"}")
+DEEP = base64url(b"[" * 5000)
+LONG_NUMBER = base64url(b'{"alg":' + b"9" * 4900 + b"}")
 
 
 @pytest.mark.parametrize(
     "token",
     ["", ".", "..", "a.b.c", "....", "Bearer", "\0.\0.\0", "e30.e30.", f"{DEEP}.e30.e30",
-     f"{LONG_NUMBER}.e30.e30", "%%%.%%%.%%%", f"{encoded(b'[]')}.e30.e30"],
+     f"{LONG_NUMBER}.e30.e30", "%%%.%%%.%%%", f"{base64url(b'[]')}.e30.e30"],
 )  # fmt: skip
 def test_garbage_is_rejected(provider: Provider, token: str) -> None:
-    assert refusal(provider, token) in (TokenReason.MALFORMED, TokenReason.ALGORITHM)
+    assert rejection_reason(provider, token) in (TokenReason.MALFORMED, TokenReason.ALGORITHM)
 
 
 def test_oversized_token_is_rejected_before_parsing(provider: Provider) -> None:
     token = provider.token(at=NOW, filling="x" * MAX_TOKEN_BYTES)
-    assert refusal(provider, token) is TokenReason.TOO_LARGE
+    assert rejection_reason(provider, token) is TokenReason.TOO_LARGE
 
 
 def test_truncated_token_is_rejected(provider: Provider) -> None:
     token = provider.token(at=NOW)
     for length in range(0, len(token), 7):
-        assert refusal(provider, token[:length])
+        assert rejection_reason(provider, token[:length])
 
 
 # Files of keys.
@@ -346,9 +346,9 @@ def test_invalid_key_set_is_rejected(provider: Provider) -> None:
 
 def test_key_file_must_not_contain_secrets(provider: Provider) -> None:
     good = provider.public("k1")
-    shared = {"kty": "oct", "kid": "k2", "k": encoded(b"secret" * 8), "alg": "HS256"}
+    shared = {"kty": "oct", "kid": "k2", "k": base64url(b"secret" * 8), "alg": "HS256"}
     assert "secret" in problem({"keys": [good, shared]})
-    assert "private" in problem({"keys": [good, good | {"kid": "k2", "d": encoded(b"1" * 32)}]})
+    assert "private" in problem({"keys": [good, good | {"kid": "k2", "d": base64url(b"1" * 32)}]})
 
 
 def test_non_signing_keys_are_skipped_and_reported(provider: Provider) -> None:

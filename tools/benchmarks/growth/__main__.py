@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from tools.benchmarks.growth.parts import DEFAULT_PARTS, PARTS, run
-from tools.benchmarks.report import line
+from tools.benchmarks.report import to_json_line
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str]) -> int:
     options = vars(parser.parse_args(arguments))
     part = options.pop("part")
     result = run([part], **options) if part else run()
-    print(line(result), flush=True)
+    print(to_json_line(result), flush=True)
     return 1 if result["failures"] else 0
 
 

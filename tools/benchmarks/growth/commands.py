@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 
 from souverix.v1 import command_pb2
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, deployed, used_cores
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, cpu_s, create_deployment, used_cores
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, pace
 from tools.benchmarks.linked_zone import LinkedZone
 from tools.benchmarks.reports import PLANS, REGION, ROOT, ZONE
@@ -24,7 +24,7 @@ DRAIN_S = 5.0
 def measure(nodes: int = 300, per_s: int = 15, duration_s: float = 20.0) -> Figures:
     """Pings `per_s` nodes per second, one command each, for `duration_s`."""
     with (
-        deployed(PLANS, measured=ROOT) as deployment,
+        create_deployment(PLANS, measured=ROOT) as deployment,
         Swarm(deployment.certificates, ZONE, deployment.address(ZONE)) as swarm,
     ):
         deployment.start_all()

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from souverix.client import Client
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
-from tools.benchmarks.deployment import deployed, used_cores
+from tools.benchmarks.deployment import create_deployment, used_cores
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, count_indexed_nodes
 from tools.benchmarks.reports import PLANS, ROOT
 from tools.lab.waiting import wait_until
@@ -23,7 +23,7 @@ AGENTS = tuple(f"{ROOT}-n{number:02}" for number in range(1, 11))
 
 def measure(rollouts: int = 100, domains: int = 11, nodes: int = 1_000, duration_s: float = 20.0) -> Figures:
     """Measures the idle controller for `duration_s` before and after the rollouts."""
-    with deployed(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
+    with create_deployment(PLANS[:1]) as deployment, deployment.client(ROOT) as client:
         deployment.start_all()
         _register_fleet(client, domains, nodes)
         deployment.start_simulated_agents(ROOT, len(AGENTS), in_memory=True)

@@ -18,7 +18,7 @@ from itertools import cycle, product
 from statistics import median
 
 from souverix.v1 import domain_pb2, policy_pb2
-from tools.benchmarks.deployment import Deployment, cpu_s, deployed
+from tools.benchmarks.deployment import Deployment, cpu_s, create_deployment
 from tools.benchmarks.growth.common import REST_S, TIMEOUT_S, Figures, count_indexed_nodes, repeat_in_background
 from tools.benchmarks.growth.million.console_probe import open_console
 from tools.benchmarks.growth.simulated_region import (
@@ -94,7 +94,7 @@ def measure(
 
 @contextmanager
 def _start_root(children: Sequence[DomainPlan]) -> Iterator[tuple[Deployment, list[ZoneConfig]]]:
-    with deployed([DomainPlan(ROOT, kind="global", level="global"), *children], ROOT) as deployment:
+    with create_deployment([DomainPlan(ROOT, kind="global", level="global"), *children], ROOT) as deployment:
         deployment.start_etcd(ROOT)
         deployment.start_controller(ROOT)
         deployment.wait_for_leader(ROOT, TIMEOUT_S)

@@ -13,7 +13,7 @@ from souverix.client import ApiError
 from tools.benchmarks.growth import commands, disk, history, overview, stalls, storm, width
 from tools.benchmarks.growth.common import Figures
 from tools.benchmarks.growth.million import costs, synced
-from tools.benchmarks.report import rounded, say
+from tools.benchmarks.report import print_progress, rounded
 
 PARTS: dict[str, Callable[..., Figures]] = {
     "width": width.measure,
@@ -54,7 +54,7 @@ def run(parts: Iterable[str] = DEFAULT_PARTS, **options: Any) -> dict[str, Any]:
         try:
             for name, value in PARTS[part](**options):
                 figures[name] = value if isinstance(value, int) else rounded(value)
-                say(f"{part} [{time.monotonic() - started_s:.0f} s]: {name} = {figures[name]}")
+                print_progress(f"{part} [{time.monotonic() - started_s:.0f} s]: {name} = {figures[name]}")
         except (ApiError, AssertionError, OSError, RuntimeError, grpc.RpcError) as error:
             traceback.print_exc()
             failures[part] = f"{type(error).__name__}: {error}"

@@ -11,14 +11,14 @@ from functools import cache
 
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
-from tools.benchmarks.deployment import Deployment, deployed
+from tools.benchmarks.deployment import Deployment, create_deployment
 from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
 from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
 from tools.benchmarks.growth.stall_probe import enable_health_listener
 from tools.benchmarks.growth.zone_group import ZoneGroup, run_event_loop
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.reports import PLANS, REGION
-from tools.benchmarks.swarm.nodes import actual_state, creation, node_id
+from tools.benchmarks.swarm.nodes import actual_state, create_node_request, node_id
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
@@ -95,7 +95,7 @@ class Region(ZoneGroup[SimulatedZone]):
         )
 
     def _build_node(self, zone: SimulatedZone, number: int) -> Iterator[Fact]:
-        request, now = creation(number), {"seconds": int(time.time())}
+        request, now = create_node_request(number), {"seconds": int(time.time())}
         node, live = request.node_id, connectivity_pb2.CONNECTIVITY_MODE_LIVE
         yield node, "placement", facts_pb2.Placement(domain=zone.domain, epoch=1)
         yield node, "existence", facts_pb2.Existence(exists=True, time=now)
@@ -126,7 +126,7 @@ def start_region(zones: int, measured: str = REGION, controllers: Sequence[Domai
     started_s = time.monotonic()
     plans = [DomainPlan(f"z{number:04}", REGION, replicas=0) for number in range(zones)]
     domains = [plan.domain for plan in controllers]
-    with deployed([*controllers, *plans], measured) as deployment, run_event_loop() as loop:
+    with create_deployment([*controllers, *plans], measured) as deployment, run_event_loop() as loop:
         enable_health_listener(deployment, REGION)
         for domain in domains:
             deployment.start_etcd(domain)
@@ -134,5 +134,5 @@ def start_region(zones: int, measured: str = REGION, controllers: Sequence[Domai
         region = Region(deployment, plans, loop)
         region.join()
         pids = {domain: deployment.controller(domain).pid for domain in domains}
-        say(f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}")
+        print_progress(f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}")
         yield region

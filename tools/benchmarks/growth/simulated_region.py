@@ -20,7 +20,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
-from tools.benchmarks.swarm.nodes import actual_state, creation
+from tools.benchmarks.swarm.nodes import actual_state, create_node_request
 
 #: Of every `PERIOD` zones, one is partitioned, one has a failed node, and one has a drifting node.
 PERIOD = 50
@@ -39,7 +39,7 @@ def build_nodes(zone: int, count: int) -> Iterator[Fact]:
     since = {"seconds": int(time.time()) - 3600}
     link = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE", since=since, last_seen_time=since)
     for number in range(count):
-        request, report = creation(zone + number), build_report(zone, number)
+        request, report = create_node_request(zone + number), build_report(zone, number)
         node = report[0]
         yield node, "placement", facts_pb2.Placement(domain=zone_id(zone), epoch=1)
         yield node, "existence", facts_pb2.Existence(exists=True, time=since)

@@ -17,11 +17,11 @@ from contextlib import contextmanager
 
 from souverix.trust.identity import Kind
 from souverix.v1 import backup_pb2, policy_pb2, rotation_pb2
-from tools.benchmarks.deployment import cpu_s, deployed, settle
+from tools.benchmarks.deployment import cpu_s, create_deployment, wait_until_idle
 from tools.benchmarks.growth.common import TIMEOUT_S, Figures, count_indexed_nodes
 from tools.benchmarks.growth.stall_probe import Stall, StallProbe, enable_health_listener
 from tools.benchmarks.linked_zone import LinkedZone
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.reports import PLANS, REGION, ROOT, ZONE
 from tools.benchmarks.resident import resident_mib
 from tools.benchmarks.swarm.driver import Swarm
@@ -122,14 +122,14 @@ def measure(agents: int = 10_000, operations: Sequence[str] = tuple(OPERATIONS))
             yield "stall_net_lease_share", longest.net_s / deployment.lease_ttl_s
             yield "stall_lost_links", zone.swarm.counters().lost_links - lost_links
             if deployment.count_lost_leases(ZONE) > lost_leases:
-                say(deployment.last_lines(ZONE))
+                print_progress(deployment.last_lines(ZONE))
                 raise RuntimeError(f"the zone lost its lease during the {name}")
 
 
 @contextmanager
 def _start_zone(agents: int) -> Iterator[LinkedZone]:
     with (
-        deployed(PLANS, enrolling=(REGION, ZONE)) as deployment,
+        create_deployment(PLANS, enrolling=(REGION, ZONE)) as deployment,
         Swarm(deployment.certificates, ZONE, deployment.address(ZONE)) as swarm,
     ):
         enable_health_listener(deployment, ZONE)
@@ -139,7 +139,7 @@ def _start_zone(agents: int) -> Iterator[LinkedZone]:
         deployment.start_controller(ROOT)
         deployment.start_controller(REGION)
         controller = deployment.start_controller(ZONE, module=f"{__package__}.pruning_controller")
-        say(f"the zone's process ID is {controller.pid}")
+        print_progress(f"the zone's process ID is {controller.pid}")
         deployment.wait_for_authority(ZONE)
         zone = LinkedZone(deployment, ZONE, swarm, connect_timeout_s=CONNECT_TIMEOUT_S)
         zone.fill(agents)
@@ -155,7 +155,7 @@ def _send_reports(swarm: Swarm, count: int) -> None:
 
 
 def _settle(zone: LinkedZone) -> None:
-    settle([zone.deployment.controller(ZONE)], [HEARTBEAT_CORES], QUIET_S, SETTLE_TIMEOUT_S)
+    wait_until_idle([zone.deployment.controller(ZONE)], [HEARTBEAT_CORES], QUIET_S, SETTLE_TIMEOUT_S)
 
 
 @contextmanager

@@ -40,7 +40,7 @@ def node_id(number: int) -> str:
     return f"site-{number:05}"
 
 
-def creation(number: int) -> node_pb2.CreateNodeRequest:
+def create_node_request(number: int) -> node_pb2.CreateNodeRequest:
     """Returns the request that makes a node known."""
     desired = _desired_state(number % DECLARATIONS)
     return node_pb2.CreateNodeRequest(node_id=node_id(number), spec=_spec(number), desired_state=desired)

@@ -17,9 +17,9 @@ from souverix.cli.images.source import ImageReader, fallback_tag
 from souverix.client.errors import BadInput, ClientError
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, SPDX_TYPES
-from tests.unit.cli.images.scripted_registry import Answer, Request, ScriptedRegistry, scripted_registry
+from tests.unit.cli.images.scripted_registry import HttpResponse, Request, ScriptedRegistry, scripted_registry
 from tests.unit.cli.images.signatures import BUNDLE, artifact, signature_of
-from tests.unit.controller.features.supply.signers import statement
+from tests.unit.controller.features.supply.signers import in_toto_statement
 from tools.lab.layers import layer
 
 ENDLESS = itertools.repeat(b" " * 65536)
@@ -33,7 +33,7 @@ def image(scripted: ScriptedRegistry) -> oci.Image:
     return scripted.blobs.image(digest, "amd64")
 
 
-def saved(reader: ImageReader, directory: Path) -> list[bytes]:
+def saved_blobs(reader: ImageReader, directory: Path) -> list[bytes]:
     """Returns all blobs of the image, as they would be uploaded."""
     blobs = []
     for blob in reader.images(())[0].blobs:
@@ -45,7 +45,7 @@ def saved(reader: ImageReader, directory: Path) -> list[bytes]:
 def test_the_tag_is_resolved_once(scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path) -> None:
     reader = ImageReader(scripted.open("app:1"))
     scripted.tag("1", scripted.blobs.manifest("amd64", layer({"other": b""}))["digest"])
-    assert saved(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
+    assert saved_blobs(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
 
 
 def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
@@ -57,10 +57,10 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     bad = [artifact(blobs, each) for each in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)]
     pages = [blobs.index(*bad, blobs.add(oci.MANIFEST, b"{}")), blobs.index(artifact(blobs, blobs.add(BUNDLE, good)))]
     kind = {"Content-Type": oci.INDEX}
-    scripted.answers[f"/v2/app/referrers/{reader.digest}"] = Answer(
+    scripted.answers[f"/v2/app/referrers/{reader.digest}"] = HttpResponse(
         200, blobs[pages[0]], {**kind, "Link": '</v2/app/next>; rel="next"'}
     )
-    scripted.answers["/v2/app/next"] = Answer(200, blobs[pages[1]], kind)
+    scripted.answers["/v2/app/next"] = HttpResponse(200, blobs[pages[1]], kind)
     warnings: list[str] = []
 
     evidence = collect_evidence(reader, reader.digest, warnings.append)
@@ -73,9 +73,9 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
 @pytest.mark.parametrize(
     ("answer", "told"),
     [
-        (Answer(503), "503"),
+        (HttpResponse(503), "503"),
         (
-            Answer(
+            HttpResponse(
                 200, b'{"schemaVersion":2,"manifests":[]}', {"Content-Type": oci.INDEX, "Link": '<?n=1>; rel="next"'}
             ),
             "pages",
@@ -83,7 +83,7 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     ],
 )
 def test_failure_to_list_referrers_is_not_treated_as_an_empty_list(
-    scripted: ScriptedRegistry, image: oci.Image, answer: Answer, told: str
+    scripted: ScriptedRegistry, image: oci.Image, answer: HttpResponse, told: str
 ) -> None:
     reader = ImageReader(scripted.open("app:1"))
     scripted.answers[f"/v2/app/referrers/{reader.digest}"] = answer
@@ -94,7 +94,7 @@ def test_failure_to_list_referrers_is_not_treated_as_an_empty_list(
 def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None:
     blobs = scripted.blobs
     manifest = blobs.manifest("amd64")
-    built = blobs.add(PAYLOAD_TYPE, statement(SPDX_TYPES[0], {"by": "builder"}, "0" * 64))
+    built = blobs.add(PAYLOAD_TYPE, in_toto_statement(SPDX_TYPES[0], {"by": "builder"}, "0" * 64))
     listed = artifact(blobs, {**built, "annotations": {"in-toto.io/predicate-type": SPDX_TYPES[0]}})
     about = {"vnd.docker.reference.digest": manifest["digest"]}
     scripted.tag("1", blobs.index(manifest, {**listed, "annotations": about}))
@@ -107,26 +107,26 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
 @pytest.mark.parametrize(
     ("part", "answer", "told"),
     [
-        ("tag", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
-        ("tag", Answer(200, b"<html>"), "not valid JSON"),
-        ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not valid JSON"),
-        ("tag", Answer(404, b'{"errors":[{"message":"manifest unknown"}]}'), "404, manifest unknown"),
-        ("tag", Answer(500, ENDLESS), "500"),
-        ("tag", Answer(302, ENDLESS, {"Location": "1"}), r"too many redirects from .* \(limit 5\)"),
-        ("tag", Answer(302, b"", {"Location": "file:///etc/hostname"}), "non-TLS URL"),
-        ("tag", Answer(302, b"", {"Location": "http://127.0.0.1:99999/"}), "failed to read"),
-        ("tag", Answer(302, b"", {"Location": "http://[/"}), "failed to read"),
-        ("tag", Answer(401, b"", {"WWW-Authenticate": "Bearer"}), "does not specify a token server"),
-        ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no credentials found"),
-        ("manifest", Answer(200, b"{}"), "corrupt or was replaced"),
-        ("config", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
-        ("layer", Answer(200, ENDLESS), "exceeds its declared size"),
-        ("layer", Answer(200, b"short"), "corrupt or was replaced"),
-        ("layer", Answer(200, b"cut", {"Content-Length": "9"}), "failed to read"),
+        ("tag", HttpResponse(200, ENDLESS), "exceeds 4194304 bytes"),
+        ("tag", HttpResponse(200, b"<html>"), "not valid JSON"),
+        ("tag", HttpResponse(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not valid JSON"),
+        ("tag", HttpResponse(404, b'{"errors":[{"message":"manifest unknown"}]}'), "404, manifest unknown"),
+        ("tag", HttpResponse(500, ENDLESS), "500"),
+        ("tag", HttpResponse(302, ENDLESS, {"Location": "1"}), r"too many redirects from .* \(limit 5\)"),
+        ("tag", HttpResponse(302, b"", {"Location": "file:///etc/hostname"}), "non-TLS URL"),
+        ("tag", HttpResponse(302, b"", {"Location": "http://127.0.0.1:99999/"}), "failed to read"),
+        ("tag", HttpResponse(302, b"", {"Location": "http://[/"}), "failed to read"),
+        ("tag", HttpResponse(401, b"", {"WWW-Authenticate": "Bearer"}), "does not specify a token server"),
+        ("tag", HttpResponse(401, b"", {"WWW-Authenticate": "Basic"}), "no credentials found"),
+        ("manifest", HttpResponse(200, b"{}"), "corrupt or was replaced"),
+        ("config", HttpResponse(200, ENDLESS), "exceeds 4194304 bytes"),
+        ("layer", HttpResponse(200, ENDLESS), "exceeds its declared size"),
+        ("layer", HttpResponse(200, b"short"), "corrupt or was replaced"),
+        ("layer", HttpResponse(200, b"cut", {"Content-Length": "9"}), "failed to read"),
     ],
 )
 def test_malicious_response_is_size_limited_and_reported(
-    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, part: str, answer: Answer, told: str
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, part: str, answer: HttpResponse, told: str
 ) -> None:
     paths = {
         "tag": "manifests/1",
@@ -136,7 +136,7 @@ def test_malicious_response_is_size_limited_and_reported(
     }
     scripted.answers[f"/v2/app/{paths[part]}"] = answer
     with pytest.raises((ClientError, oci.InvalidImage), match=told):
-        saved(ImageReader(scripted.open("app:1")), tmp_path)
+        saved_blobs(ImageReader(scripted.open("app:1")), tmp_path)
 
 
 def test_user_supplied_digest_is_verified(scripted: ScriptedRegistry, image: oci.Image) -> None:
@@ -162,13 +162,13 @@ def test_interrupted_layer_download_resumes(
 ) -> None:
     data = scripted.blobs[image.layers[0].digest]
 
-    def answer(request: Request) -> Answer:
+    def answer(request: Request) -> HttpResponse:
         if request.headers["Range"] != "bytes=100-":
-            return Answer(200, data[:100], {"Content-Length": str(len(data))})
-        return Answer(206, data[100:]) if has_ranges else Answer(200, data)
+            return HttpResponse(200, data[:100], {"Content-Length": str(len(data))})
+        return HttpResponse(206, data[100:]) if has_ranges else HttpResponse(200, data)
 
     scripted.answers[f"/v2/app/blobs/{image.layers[0].digest}"] = answer
-    assert saved(ImageReader(scripted.open("app:1")), tmp_path)[-1] == data
+    assert saved_blobs(ImageReader(scripted.open("app:1")), tmp_path)[-1] == data
 
 
 def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
@@ -180,14 +180,16 @@ def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
     with scripted_registry() as store:
         store.blobs = scripted.blobs
         scripted.answers["/token"] = lambda request: (
-            Answer(200, b'{"access_token":"t"}') if b"refresh_token=refresh" in request.body else Answer(401)
+            HttpResponse(200, b'{"access_token":"t"}')
+            if b"refresh_token=refresh" in request.body
+            else HttpResponse(401)
         )
         scripted.answers[f"/v2/app/blobs/{digest}"] = lambda request: (
-            Answer(307, b"", {"Location": f"http://{store.address}/{digest}"})
+            HttpResponse(307, b"", {"Location": f"http://{store.address}/{digest}"})
             if request.headers["Authorization"] == "Bearer t"
-            else Answer(401, b"", challenge)
+            else HttpResponse(401, b"", challenge)
         )
-        saved(ImageReader(scripted.open("app:1", auth_file=auth_file)), tmp_path)
+        saved_blobs(ImageReader(scripted.open("app:1", auth_file=auth_file)), tmp_path)
         assert [request.headers["Authorization"] for request in store.requests] == [None]
 
 

@@ -30,9 +30,9 @@ from souverix.v1 import audit_pb2, connectivity_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
 from tests.support.fakes.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
-from tests.unit.controller.features.attention.attention_steps import create, link
+from tests.unit.controller.features.attention.attention_steps import create_nodes, write_link_state
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
@@ -49,7 +49,7 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path / "root") as served:
+    async with serve_root(tmp_path / "root") as served:
         yield served
 
 
@@ -60,7 +60,7 @@ def hook() -> Iterator[WebhookReceiver]:
 
 
 @contextlib.asynccontextmanager
-async def running(root: Controller, export: Export) -> AsyncIterator[None]:
+async def run_export(root: Controller, export: Export) -> AsyncIterator[None]:
     """Sends as the leader does. A new export after the block is like the next leader's."""
     task = asyncio.create_task(export.run(root.replica.journal()))
     yield
@@ -72,7 +72,7 @@ async def running(root: Controller, export: Export) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def posting(root: Controller, hook: WebhookReceiver, **settings: Any) -> AsyncIterator[Webhook]:
+async def run_webhook(root: Controller, hook: WebhookReceiver, **settings: Any) -> AsyncIterator[Webhook]:
     feed = AttentionFeed(root.replica, list, Signals())
     file = root.replica.config.controller.data_dir / "secret"
     file.write_text(SECRET_LINE)
@@ -80,7 +80,7 @@ async def posting(root: Controller, hook: WebhookReceiver, **settings: Any) -> A
     webhook = Webhook(root.replica, feed, section)
     feeding = asyncio.create_task(feed.run())
     try:
-        async with running(root, webhook):
+        async with run_export(root, webhook):
             yield webhook
     finally:
         await cancel_and_wait(feeding)
@@ -93,11 +93,11 @@ def types(hook: WebhookReceiver) -> list[str]:
 
 
 async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(root: Controller, hook: WebhookReceiver) -> None:
-    await create(root, "n1")
-    async with posting(root, hook):
-        await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1")
+    async with run_webhook(root, hook):
+        await write_link_state(root, "n1", DISCONNECTED)
         await until(lambda: types(hook) == ["started"])
-        await link(root, "n1", LIVE)
+        await write_link_state(root, "n1", LIVE)
         await until(lambda: types(hook) == ["started", "ended"])
     began, ended = hook.bodies
     assert (began["type"], began["controller"]) == ("attention.started", "global-control")
@@ -109,29 +109,29 @@ async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(root: Cont
 async def test_new_leader_reports_resolved_items_without_sending_duplicates(
     root: Controller, hook: WebhookReceiver
 ) -> None:
-    await create(root, "n1", "n2")
-    await link(root, "n1", DISCONNECTED)
-    await link(root, "n2", DISCONNECTED)
-    async with posting(root, hook):
+    await create_nodes(root, "n1", "n2")
+    await write_link_state(root, "n1", DISCONNECTED)
+    await write_link_state(root, "n2", DISCONNECTED)
+    async with run_webhook(root, hook):
         await until(lambda: types(hook) == ["started", "started"])
-    await link(root, "n1", LIVE)
-    async with posting(root, hook):
+    await write_link_state(root, "n1", LIVE)
+    async with run_webhook(root, hook):
         await until(lambda: types(hook) == ["started", "started", "ended"])
-        await link(root, "n2", LIVE)
+        await write_link_state(root, "n2", LIVE)
         await until(lambda: types(hook) == ["started", "started", "ended", "ended"])
 
 
 async def test_message_is_retried_with_the_same_id_until_accepted(root: Controller, hook: WebhookReceiver) -> None:
     hook.status = 503
-    await create(root, "n1")
-    await link(root, "n1", DISCONNECTED)
-    async with posting(root, hook) as webhook:
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
+    async with run_webhook(root, hook) as webhook:
         await until(lambda: len(hook.bodies) > 2)
         assert webhook.delivery_delay_s() > 0
         hook.go_away()
         await root.clock.advance(seconds=0.1)
         hook.come_back()
-    async with posting(root, hook) as webhook:
+    async with run_webhook(root, hook) as webhook:
         hook.status = 200
         await until(lambda: types(hook) == ["started"])
         await until(lambda: webhook.delivery_delay_s() == 0)
@@ -141,27 +141,27 @@ async def test_message_is_retried_with_the_same_id_until_accepted(root: Controll
 async def test_rejected_message_does_not_block_others(
     root: Controller, hook: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await create(root, "n1", "n2")
+    await create_nodes(root, "n1", "n2")
     take = hook.take
 
     def refuse_n1(headers: Any, body: bytes) -> int:
         return 400 if b"nodes/n1" in body else take(headers, body)
 
     monkeypatch.setattr(hook, "take", refuse_n1)
-    async with posting(root, hook) as webhook:
-        await link(root, "n1", DISCONNECTED)
+    async with run_webhook(root, hook) as webhook:
+        await write_link_state(root, "n1", DISCONNECTED)
         await until(lambda: webhook.delivery_delay_s() > 0)
-        await link(root, "n2", DISCONNECTED)
+        await write_link_state(root, "n2", DISCONNECTED)
         await until(lambda: types(hook) == ["started"])
         monkeypatch.setattr(webhooks, "MAX_REJECTED_AGE_MS", 0)
         await until(lambda: webhook.delivery_delay_s() == 0)
 
 
 async def test_items_outside_the_receivers_filter_are_not_sent(root: Controller, hook: WebhookReceiver) -> None:
-    await create(root, "n1", "n2")
-    async with posting(root, hook, min_severity="high", kinds=("node-disconnected",)):
-        await link(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
-        await link(root, "n2", DISCONNECTED)
+    await create_nodes(root, "n1", "n2")
+    async with run_webhook(root, hook, min_severity="high", kinds=("node-disconnected",)):
+        await write_link_state(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
+        await write_link_state(root, "n2", DISCONNECTED)
         await until(lambda: types(hook) == ["started"])
         await root.clock.advance(seconds=0.3)
     assert [body["data"]["resource"] for body in hook.bodies] == ["nodes/n2"]
@@ -203,7 +203,7 @@ async def position(root: Controller) -> int:
     return int(decode_token(record.decode(), "record", str)[1].partition("/")[0]) if record else 0
 
 
-def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditExport:
+def create_export(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditExport:
     settings.setdefault("tls", False)
     return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
 
@@ -211,14 +211,14 @@ def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditE
 async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(root: Controller) -> None:
     await audit(root, 1, 2)
     with SyslogReceiver() as siem:
-        async with running(root, exporting(root, siem)):
+        async with run_export(root, create_export(root, siem)):
             await until(lambda: numbers(siem) == [1, 2])
             siem.go_away()
             await audit(root, 3)
             await audit(root, 4)
         await audit(root, 5)
-        export = exporting(root, siem)
-        async with running(root, export):
+        export = create_export(root, siem)
+        async with run_export(root, export):
             await until(lambda: export.delivery_delay_s() > 0)
             await audit(root, 6)
             siem.come_back()
@@ -227,7 +227,7 @@ async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(root: Cont
                 await asyncio.sleep(0.01)
             assert export.delivery_delay_s() == 0
         seen = len(siem.entries())
-        async with running(root, exporting(root, siem)):
+        async with run_export(root, create_export(root, siem)):
             await audit(root, 7)
             await until(lambda: numbers(siem)[-1] == 7)
         assert len(siem.entries()) == seen + 1, "what the receiver has is not sent again"
@@ -238,7 +238,7 @@ async def test_a_position_in_another_log_restarts_the_export(root: Controller) -
     record = DurableRecord(root.replica.log, root.replica.journal(), AuditExport.name)
     await record.store(encode_token("another log", "9/9/0").encode())
     with SyslogReceiver() as siem:
-        async with running(root, exporting(root, siem)):
+        async with run_export(root, create_export(root, siem)):
             await until(lambda: numbers(siem) == [1, 2])
 
 
@@ -246,7 +246,7 @@ async def test_entries_are_resent_if_the_receiver_crashes_before_reading_them(ro
     await audit(root, *range(500))
     with SyslogReceiver() as siem:
         siem.deaths = 2
-        async with running(root, exporting(root, siem)):
+        async with run_export(root, create_export(root, siem)):
             await until(lambda: numbers(siem) == list(range(500)))
         assert siem.deaths == 0
 
@@ -259,11 +259,11 @@ async def test_entries_are_sent_over_tls_with_hostname_verification(
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.certificate, files.key)
     with SyslogReceiver(tls) as siem:
-        stranger = exporting(root, siem, tls=True)
-        async with running(root, stranger):
+        stranger = create_export(root, siem, tls=True)
+        async with run_export(root, stranger):
             await until(lambda: stranger.delivery_delay_s() > 0.1)
         assert siem.messages == []
-        async with running(root, exporting(root, siem, tls=True, ca=str(files.roots))):
+        async with run_export(root, create_export(root, siem, tls=True, ca=str(files.roots))):
             await until(lambda: numbers(siem) == [1])
             await audit(root, 2)
             await until(lambda: numbers(siem) == [1, 2])

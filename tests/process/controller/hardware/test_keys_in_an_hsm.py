@@ -10,7 +10,7 @@ import pytest
 from controller.fleet.attention.signals import CaKeySignal
 from souverix.pkcs11.keys import Pkcs11Key
 from tests.support.processes.softhsm import SoftHsm
-from tests.unit.controller.features.rotation.rotating import REGION, ZONE, tree_in
+from tests.unit.controller.features.rotation.rotating import REGION, ZONE, run_rotation_tree
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 
@@ -19,7 +19,7 @@ async def test_key_is_imported_and_rotation_waits_for_the_hsm(
     hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.rotation.reconciler.KEY_RETRY_S", 0.5)
-    async with tree_in(tmp_path / "tree", monkeypatch) as tree:
+    async with run_rotation_tree(tmp_path / "tree", monkeypatch) as tree:
         before, settings = tree.credentials(REGION).ca_chain, tree.federation.config_path(REGION)
         await tree.stop(REGION)
         setting = f'[ca]\nkey = "{hsm.uri("region")}"'

@@ -33,25 +33,25 @@ from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, tpm_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
     FAILED,
     VERIFIED,
-    attested,
+    attestation_state,
     build_verified_artifact,
-    demand,
-    expect,
-    recorded,
-    state_of,
-    statement,
+    connect_attested_agent,
+    get_attestation,
+    request_attestation,
+    set_attestation_policy,
+    signed_statement,
 )
+from tests.unit.controller.nodelink.conftest import controller as controller
 from tests.unit.controller.nodelink.conftest import directory as directory
-from tests.unit.controller.nodelink.conftest import served as served
-from tests.unit.controller.nodelink.drift_steps import write
+from tests.unit.controller.nodelink.drift_steps import write_records
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.node.made_up import NODE, running_agent
-from tools.lab.boot import EV_IPL, KERNEL, LOADERS, Event, boot, boot_events, log_of, started
+from tools.lab.boot import EV_IPL, KERNEL, LOADERS, Event, boot, boot_events, efi_start_event, encode_boot_log
 from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until
 
@@ -80,40 +80,40 @@ class Machine:
         self.keys = await asyncio.to_thread(NodeKeys.create, self.swtpm.tpm)
         key = self.keys.attestation.public.data
         binding = tpm_pb2.TpmBinding(endorsement_key=self.swtpm.fingerprints[0], attestation_key=key)
-        await write(controller, "nodes/n1", tpm_binding=binding)
+        await write_records(controller, "nodes/n1", tpm_binding=binding)
 
     async def start(self, controller: Controller, *pinned: str) -> Any:
         """Attests for the first time: under the boot rules, unless registers are pinned."""
-        await expect(controller, *pinned, rules=[] if pinned else RULES)
+        await set_attestation_policy(controller, *pinned, rules=[] if pinned else RULES)
         await release(controller, KERNEL)
         await self.bind(controller)
         return await self.connect(controller)
 
     async def connect(self, controller: Controller) -> Any:
         self.controller, self.agent = controller, ScriptedAgent(controller, run=ATTESTER.run)
-        await demand(controller)
+        await request_attestation(controller)
         await self.agent.greet()
         return await self.answer()
 
     async def quoted(
         self, nonce: bytes = bytes(32), known: bytes = b"", attester: Attester = ATTESTER
     ) -> AttestationStatement:
-        said = statement(nonce, *attester[1:])
+        said = signed_statement(nonce, *attester[1:])
         await asyncio.to_thread(quote, self.keys.attestation, attester, said, self.log, known)
         return said
 
     async def answer(self) -> Any:
         """Answers the next challenge, and returns the record, which must change."""
-        before = recorded(self.controller)
+        before = get_attestation(self.controller)
         challenge = (await self.agent.hear("attestation_challenge")).attestation_challenge
         attester = ATTESTER._replace(run=self.agent.run)
         self.sent = await self.quoted(challenge.nonce, challenge.boot_digest, attester)
         await self.agent.say(attestation=self.sent)
-        await until(lambda: recorded(self.controller) != before)
-        return recorded(self.controller)
+        await until(lambda: get_attestation(self.controller) != before)
+        return get_attestation(self.controller)
 
     async def attest(self) -> Any:
-        await demand(self.controller)
+        await request_attestation(self.controller)
         return await self.answer()
 
     def decision(self, said: AttestationStatement) -> Any:
@@ -138,7 +138,7 @@ def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
 
 def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[str, Any]:
     """Returns, by aspect, the facts of a verified artifact that states an invented kernel and the boot loaders."""
-    digest, *loaders = (f"sha256:{started(each).digest.hex()}" for each in (kernel, *LOADERS))
+    digest, *loaders = (f"sha256:{efi_start_event(each).digest.hex()}" for each in (kernel, *LOADERS))
     spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)
     spec.measurements.kernels.add(digest=digest)
     spec.measurements.boot_loaders.extend(attestation_pb2.MeasuredPart(digest=e) for e in loaders)
@@ -148,21 +148,21 @@ def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[st
 async def release(controller: Controller, kernel: str, **verdict: Any) -> None:
     facts = released_kernel(controller.state, ROOT, kernel)
     facts["artifact_verdict"].MergeFrom(artifact_pb2.ArtifactVerdict(**verdict))
-    await write(controller, f"artifacts/{kernel}", **facts)
+    await write_records(controller, f"artifacts/{kernel}", **facts)
 
 
 async def accept(controller: Controller) -> None:
-    digest = recorded(controller).measurements_digest
+    digest = get_attestation(controller).measurements_digest
     await controller.stub.AcceptMeasurements(
         attestation_pb2.AcceptMeasurementsRequest(name="nodes/n1", measurements_digest=digest, reason="looked at")
     )
 
 
 async def test_update_and_rollback_are_verified_and_each_boot_log_is_sent_once(
-    served: Controller, machine: Machine
+    controller: Controller, machine: Machine
 ) -> None:
-    await release(served, "vmlinuz-2")
-    assert (await machine.start(served)).state == VERIFIED
+    await release(controller, "vmlinuz-2")
+    assert (await machine.start(controller)).state == VERIFIED
     for kernel, is_new in ((KERNEL, False), ("vmlinuz-2", True), ("vmlinuz-2", False), (KERNEL, True)):
         machine.boot(boot_events(kernel))
         entry = await machine.attest()
@@ -171,37 +171,37 @@ async def test_update_and_rollback_are_verified_and_each_boot_log_is_sent_once(
     assert machine.decision(await machine.quoted()) is None
 
 
-async def test_kernel_is_trusted_only_while_its_release_is_verified(served: Controller, machine: Machine) -> None:
+async def test_kernel_is_trusted_only_while_its_release_is_verified(controller: Controller, machine: Machine) -> None:
     machine.boot(boot_events("vmlinuz-2"))
-    entry = await machine.start(served)
+    entry = await machine.start(controller)
     assert (entry.state, entry.reason) == (FAILED, "BOOT_RULE_BROKEN")
     assert "EFI program 3 of 3 does not belong to a verified release" in format_findings(entry)
     with pytest.raises(grpc.aio.AioRpcError, match=r"cannot accept tpm\.kernel for"):
-        await accept(served)
-    await release(served, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
+        await accept(controller)
+    await release(controller, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
     assert format_findings(await machine.answer()).endswith(
         r"vmlinuz-2 is UNVERIFIABLE (unverified path: \EFI\linux\vmlinuz-2)"
     )
-    await release(served, "vmlinuz-2")
+    await release(controller, "vmlinuz-2")
     assert (await machine.answer()).state == VERIFIED
-    await write(served, "artifacts/vmlinuz-2", existence=Existence(exists=False))
+    await write_records(controller, "artifacts/vmlinuz-2", existence=Existence(exists=False))
     assert (await machine.answer()).state == FAILED
 
 
 async def test_release_with_a_pending_verdict_neither_fails_nor_passes_attestation(
-    served: Controller, machine: Machine
+    controller: Controller, machine: Machine
 ) -> None:
-    await expect(served, rules=RULES)
-    await machine.bind(served)
-    await release(served, KERNEL, trust_digest="of an earlier supply policy")
+    await set_attestation_policy(controller, rules=RULES)
+    await machine.bind(controller)
+    await release(controller, KERNEL, trust_digest="of an earlier supply policy")
     assert machine.decision(await machine.quoted()) is None
-    await release(served, KERNEL)
+    await release(controller, KERNEL)
     assert machine.decision(await machine.quoted()).state == VERIFIED
 
 
-async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(served: Controller, machine: Machine) -> None:
-    await machine.start(served)
-    good, bad = started(KERNEL), started("other")
+async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(controller: Controller, machine: Machine) -> None:
+    await machine.start(controller)
+    good, bad = efi_start_event(KERNEL), efi_start_event("other")
     hidden = [bad._replace(type=EV_IPL, data=b"") if e == good else e for e in boot_events()]
     for events, expected in (
         ([*boot_events("other"), good], "EFI program 3 of 4"),
@@ -215,11 +215,11 @@ async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(served: Contro
         assert expected in format_findings(await machine.attest())
 
 
-async def test_boot_log_errors_are_reported_until_fixed(served: Controller, machine: Machine) -> None:
-    await machine.start(served)
+async def test_boot_log_errors_are_reported_until_fixed(controller: Controller, machine: Machine) -> None:
+    await machine.start(controller)
     log = machine.log.read_bytes()
     for content, expected in (
-        (log_of(boot_events("other")), "does not match the TPM's measurements"),
+        (encode_boot_log(boot_events("other")), "does not match the TPM's measurements"),
         (log[:-9], "is truncated"),
         (b"", "is missing"),
         (bytes(MAX_BOOT_LOG_BYTES + 1), "is unreadable"),
@@ -241,14 +241,14 @@ async def test_boot_log_errors_are_reported_until_fixed(served: Controller, mach
 
 
 async def test_unlogged_measurement_fails_only_the_rules_that_depend_on_its_pcr(
-    served: Controller, machine: Machine
+    controller: Controller, machine: Machine
 ) -> None:
     machine.swtpm.extend(0, bytes(32))
-    entry = await machine.start(served)
+    entry = await machine.start(controller)
     assert (entry.state, entry.tpm.boot.log_state) == (VERIFIED, attestation_pb2.BOOT_LOG_STATE_PARTIAL)
     machine.swtpm.extend(4, bytes(32))
     assert (await machine.attest()).state == FAILED
-    await expect(served, rules=[{"register": "tpm.secure-boot"}])
+    await set_attestation_policy(controller, rules=[{"register": "tpm.secure-boot"}])
     entry = await machine.answer()
     assert entry.state == VERIFIED
     assert "PCR 4" in entry.tpm.boot.message
@@ -257,35 +257,35 @@ async def test_unlogged_measurement_fails_only_the_rules_that_depend_on_its_pcr(
 
 
 async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_no_quarantine(
-    served: Controller, machine: Machine
+    controller: Controller, machine: Machine
 ) -> None:
-    await machine.start(served, "program")
-    machine.log.write_bytes(log_of(boot_events("other")))
+    await machine.start(controller, "program")
+    machine.log.write_bytes(encode_boot_log(boot_events("other")))
     entry = await machine.attest()
     assert (entry.state, entry.reason) == (FAILED, "BOOT_LOG_UNUSABLE")
     strict = replace(
-        resolve_attestation_policy(served.state, ROOT), on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE
+        resolve_attestation_policy(controller.state, ROOT), on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE
     )
     active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
     for rules in ({}, {BOOT_RULES[0]: ROOT}):
         step = build_quarantine_request(entry, active, replace(strict, boot_rules=rules), is_fresh=True, principal="")
         assert bool(step) == bool(rules)
-    await accept(served)
+    await accept(controller)
     assert (await machine.answer()).state == VERIFIED
     machine.log.write_bytes(machine.log.read_bytes()[:-9])
     assert (await machine.attest()).state == FAILED
 
 
 async def test_inactive_pcr_bank_cannot_attest_the_boot(
-    served: Controller, new_tpm: Callable[..., Swtpm], tmp_path: Path
+    controller: Controller, new_tpm: Callable[..., Swtpm], tmp_path: Path
 ) -> None:
-    entry = await Machine(new_tpm(banks=["sha384"]), tmp_path).start(served)
+    entry = await Machine(new_tpm(banks=["sha384"]), tmp_path).start(controller)
     assert entry.state == FAILED
     assert "enable the TPM's SHA-256 bank" in format_findings(entry)
 
 
-async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(served: Controller, machine: Machine) -> None:
-    await machine.start(served)
+async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(controller: Controller, machine: Machine) -> None:
+    await machine.start(controller)
     said, others = machine.sent, (*range(8, 17), 23)
     pcr_digest = said.quote.attest[-32:]
     machine.boot([e._replace(pcr=others[e.pcr]) for e in boot_events() if e.pcr < len(others)])
@@ -297,9 +297,9 @@ async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(served: Con
     assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(said))
 
 
-async def test_quote_must_use_the_bound_key_and_cover_the_statement(served: Controller, machine: Machine) -> None:
-    await machine.bind(served)
-    assert machine.refusal(statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
+async def test_quote_must_use_the_bound_key_and_cover_the_statement(controller: Controller, machine: Machine) -> None:
+    await machine.bind(controller)
+    assert machine.refusal(signed_statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
     change: dict[str, Any]
     for change, reason in (
         ({"nonce": b"\1" * 32}, "BAD_SIGNATURE"),
@@ -316,39 +316,39 @@ async def test_quote_must_use_the_bound_key_and_cover_the_statement(served: Cont
     said.quote.pcr_values[4] = bytes(32)
     assert machine.refusal(said) == "PARTS_CONTRADICT"
     said = await machine.quoted()
-    await machine.bind(served)
+    await machine.bind(controller)
     assert machine.refusal(said) == "KEY_NOT_BOUND"
-    await write(served, "nodes/n1", tpm_binding=tpm_pb2.TpmBinding(time={"seconds": 1}))
+    await write_records(controller, "nodes/n1", tpm_binding=tpm_pb2.TpmBinding(time={"seconds": 1}))
     assert machine.refusal(await machine.quoted()) == "KEY_NOT_BOUND"
 
 
-async def test_node_without_a_tpm_cannot_satisfy_boot_rules(served: Controller) -> None:
-    await expect(served, rules=RULES)
-    await attested(served)
-    assert state_of(served) == FAILED
-    assert "not in a TPM" in format_findings(recorded(served))
+async def test_node_without_a_tpm_cannot_satisfy_boot_rules(controller: Controller) -> None:
+    await set_attestation_policy(controller, rules=RULES)
+    await connect_attested_agent(controller)
+    assert attestation_state(controller) == FAILED
+    assert "not in a TPM" in format_findings(get_attestation(controller))
 
 
 async def test_attestation_survives_key_migration_power_loss_and_tpm_clear(
-    served: Controller, machine: Machine
+    controller: Controller, machine: Machine
 ) -> None:
-    await expect(served, "program")
-    machine.agent = await attested(served)
+    await set_attestation_policy(controller, "program")
+    machine.agent = await connect_attested_agent(controller)
     machine.log.unlink()
-    await machine.bind(served)
+    await machine.bind(controller)
     for _ in range(5):
         machine.swtpm.power_cut()
         before = await machine.attest()
         assert (before.state, before.scheme) == (VERIFIED, "tpm2-quote")
     machine.swtpm.clear()
-    await machine.bind(served)
+    await machine.bind(controller)
     entry = await machine.attest()
     assert entry.tpm.counters.reset_count < before.tpm.counters.reset_count
     assert (entry.state, entry.tpm.boot.log_state) == (VERIFIED, attestation_pb2.BOOT_LOG_STATE_MISSING)
 
 
 async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
-    directory: Directory, machine: Machine
+    directory: ControllerDirectory, machine: Machine
 ) -> None:
     with machine.swtpm.clone() as clone:
         for _ in range(3):
@@ -372,8 +372,8 @@ async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
             assert (await machine.answer()).state == VERIFIED
 
 
-async def test_clock_regression_since_an_unrecorded_quote_is_detected(served: Controller, machine: Machine) -> None:
-    await machine.start(served)
+async def test_clock_regression_since_an_unrecorded_quote_is_detected(controller: Controller, machine: Machine) -> None:
+    await machine.start(controller)
     earlier = later = await machine.quoted()
     clock = slice(76, 84)
     while later.quote.attest[clock] == earlier.quote.attest[clock]:
@@ -382,25 +382,27 @@ async def test_clock_regression_since_an_unrecorded_quote_is_detected(served: Co
     assert machine.decision(earlier).reason == "TPM_STEPPED_BACK"
 
 
-async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(served: Controller) -> None:
-    await served.declare("site", ROOT)
+async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(controller: Controller) -> None:
+    await controller.declare("site", ROOT)
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
-    await write(served, "domains/site", "site", attestation_policy=policy)
-    await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
-    released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
-    assert released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
-    await expect(served, rules=RULES)
-    assert not released.get_programs("site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"])
+    await write_records(controller, "domains/site", "site", attestation_policy=policy)
+    await write_records(controller, "artifacts/own", "site", **released_kernel(controller.state, "site", KERNEL))
+    released = ReleasedPrograms(AdmissionPolicy(controller.state, 0))
+    assert released.get_programs("site", resolve_attestation_policy(controller.state, "site").boot_rules["tpm.kernel"])
+    await set_attestation_policy(controller, rules=RULES)
+    assert not released.get_programs(
+        "site", resolve_attestation_policy(controller.state, "site").boot_rules["tpm.kernel"]
+    )
 
 
 @pytest.mark.parametrize("command", [Command.PCR_READ, Command.QUOTE])
 async def test_agent_answers_the_same_challenge_after_power_loss_during_a_quote(
-    served: Controller, machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
+    controller: Controller, machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
-    await machine.bind(served)
-    await write(served, f"nodes/{NODE}", tpm_binding=read_active_binding(served.state, ROOT, "n1"))
-    await served.create_node(NODE)
-    await expect(served, "kernel")
+    await machine.bind(controller)
+    await write_records(controller, f"nodes/{NODE}", tpm_binding=read_active_binding(controller.state, ROOT, "n1"))
+    await controller.create_node(NODE)
+    await set_attestation_policy(controller, "kernel")
     # One more than locks a TPM out if they count as wrong passwords.
     cuts, call = [machine.swtpm.power_cut] * 4, Connection.call
 
@@ -418,6 +420,6 @@ async def test_agent_answers_the_same_challenge_after_power_loss_during_a_quote(
     monkeypatch.setattr(Connection, "call", call_and_cut)
     monkeypatch.setattr("souverix.node.agent.Attestations", with_tpm)
     monkeypatch.setattr("souverix.node.work.attestation.RETRY_DELAYS_S", (0,) * 5)
-    async with running_agent(tmp_path / "agent", served.address):
-        entry = await until(lambda: recorded(served, NODE))
+    async with running_agent(tmp_path / "agent", controller.address):
+        entry = await until(lambda: get_attestation(controller, NODE))
     assert (entry.state, entry.scheme, cuts) == (VERIFIED, "tpm2-quote", [])

@@ -24,23 +24,23 @@ from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_UNPROVED_TPM
 from tests.support.builders.components import running_app
-from tests.unit.controller.agent_controllers import key_of
-from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
-from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
-from tests.unit.controller.nodelink.scripted_links import batch_of
+from tests.unit.controller.agent_controllers import agent_signing_key
+from tests.unit.controller.enrolling import DOMAIN, RELAY, create_enrollment_files
+from tests.unit.controller.features.enrollment.tpm_machines import TpmSite, expect_rpc_status, run_tpm_site
+from tests.unit.controller.nodelink.scripted_links import sign_report_batch
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TpmSite]:
     monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
-    async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
+    async with run_tpm_site(create_enrollment_files(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
         yield running
 
 
-async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site: Site) -> None:
+async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site: TpmSite) -> None:
     node = await site.in_files()
-    node.agent_key, copied = key_of("n1"), node.own
+    node.agent_key, copied = agent_signing_key("n1"), node.own
     await site.list(node, "n1")
     assert not await node.enroll()
     assert not await node.link()
@@ -48,7 +48,9 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
     await site.zone.replica.journal().submit(
         lambda p: p.write(DOMAIN, "nodes/n1", LINK_STATE, behind, principal="user:test")
     )
-    batch = batch_of("n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"components": running_app("v1")}))
+    batch = sign_report_batch(
+        "n1", "s1", nodelink_pb2.Report(sequence=1, actual_state={"components": running_app("v1")})
+    )
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
             batch.tls_key_hash = compute_certificate_key_hash(own.leaf)
@@ -56,7 +58,7 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
         assert (await site.relay.hear_kind("deposit")).sequence == taken
 
 
-async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(site: Site) -> None:
+async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(site: TpmSite) -> None:
     old, new, key = await site.in_files(), await site.machine("n1"), new_tls_key()
     assert not await old.link()
     await site.demand_hardware()
@@ -73,7 +75,7 @@ async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirem
     assert not await new.link()
 
 
-async def test_every_key_change_raises_an_attention_item(site: Site) -> None:
+async def test_every_key_change_raises_an_attention_item(site: TpmSite) -> None:
     node = await site.bound()
     before = node.keys
     await node.make_keys()
@@ -87,7 +89,7 @@ async def test_every_key_change_raises_an_attention_item(site: Site) -> None:
         assert node.items() == [TPM_CLEARED]
 
 
-async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: Site) -> None:
+async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: TpmSite) -> None:
     node = await site.bound()
     key = hashlib.sha256(site.binding().attestation_key).digest()
     found = attestation_pb2.NodeAttestation(public_key=key, tpm={"counter_regression": {}})
@@ -102,7 +104,7 @@ async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: Site) -> 
     assert not await node.enroll()
 
 
-async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(site: Site) -> None:
+async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(site: TpmSite) -> None:
     spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
     await site.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="hall", spec=spec))
     node = await site.in_files()
@@ -113,7 +115,7 @@ async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(
     assert "requires hardware keys" in await node.enroll(await site.zone.token(node="n1"))
 
 
-async def test_rotation_identifies_tpm_enrollments_by_node_name(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rotation_identifies_tpm_enrollments_by_node_name(site: TpmSite, monkeypatch: pytest.MonkeyPatch) -> None:
     node, unseen = await site.bound(), await site.machine()
     await site.list(unseen, "n2")
     assert not await unseen.enroll()
@@ -131,16 +133,16 @@ async def test_closed_enrollment_creates_listed_nodes_at_a_limited_rate_and_none
 ) -> None:
     monkeypatch.setattr(tpms, "CHANGES_BURST", 1)
     monkeypatch.setattr(tpms, "ISSUES_PER_S", 1e-5)
-    federation = laid_out(tmp_path, heartbeat_interval_s=60)
-    async with site_of(federation, new_tpm) as site:
+    federation = create_enrollment_files(tmp_path, heartbeat_interval_s=60)
+    async with run_tpm_site(federation, new_tpm) as site:
         await site.stub.CreateNode(
             node_pb2.CreateNodeRequest(domain=DOMAIN, node_id="relay-1", spec={"kind": "NODE_KIND_RELAY"})
         )
     config = federation.config_path(DOMAIN)
     config.write_text(config.read_text().replace('"open"', '"known"'))
-    async with site_of(federation, new_tpm) as site:
+    async with run_tpm_site(federation, new_tpm) as site:
         node, other = await site.bound(), await site.machine("n2")
         assert not await node.enroll()
         await node.make_keys()
-        await refused(node.enroll(), "too many enrollments from this TPM")
+        await expect_rpc_status(node.enroll(), "too many enrollments from this TPM")
         assert "is not registered" in await other.enroll(await site.zone.token())

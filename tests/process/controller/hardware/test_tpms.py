@@ -32,9 +32,9 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
-from tests.support.fakes.federation_fixture import controller_below, root_controller
-from tests.unit.controller.enrolling import DOMAIN, RELAY, laid_out
-from tests.unit.controller.features.enrollment.tpm_machines import Site, refused, site_of
+from tests.support.fakes.federation_fixture import child_controller, root_controller
+from tests.unit.controller.enrolling import DOMAIN, RELAY, create_enrollment_files
+from tests.unit.controller.features.enrollment.tpm_machines import TpmSite, expect_rpc_status, run_tpm_site
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
@@ -42,9 +42,9 @@ NOT_BOUND = "the certificate is for a different key"
 
 
 @pytest.fixture
-async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TpmSite]:
     monkeypatch.setattr(join, "FAILURES_BURST", 100)  # All machines have one address.
-    async with site_of(laid_out(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
+    async with run_tpm_site(create_enrollment_files(tmp_path, heartbeat_interval_s=60), new_tpm) as running:
         yield running
 
 
@@ -54,7 +54,7 @@ async def next_second() -> None:
     await until(lambda: wall_clock_ms() // 1000 > second)
 
 
-async def test_a_token_sets_the_attributes_of_an_approved_tpm(site: Site) -> None:
+async def test_a_token_sets_the_attributes_of_an_approved_tpm(site: TpmSite) -> None:
     machine = await site.machine("n1")
     token = await site.zone.token(needs_approval=True, node_spec={"tags": ["kiosk"]})
     assert "is awaiting approval" in await machine.enroll(token)
@@ -63,7 +63,7 @@ async def test_a_token_sets_the_attributes_of_an_approved_tpm(site: Site) -> Non
     assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
 
 
-async def test_a_listed_tpm_gets_the_tags_of_its_entry_and_not_of_its_token(site: Site) -> None:
+async def test_a_listed_tpm_gets_the_tags_of_its_entry_and_not_of_its_token(site: TpmSite) -> None:
     machine = await site.machine()
     request = endorsement_pb2.ImportEndorsementKeysRequest(domain=DOMAIN)
     request.entries.add(fingerprint=machine.swtpm.fingerprints[0], node="n1", tags=["kiosk"])
@@ -72,15 +72,15 @@ async def test_a_listed_tpm_gets_the_tags_of_its_entry_and_not_of_its_token(site
     assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
 
 
-async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: Site) -> None:
+async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: TpmSite) -> None:
     machine = await site.machine("till")
     assert await machine.enroll(await site.zone.token(needs_approval=True))
     await machine.approve()
     await site.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]}))
-    await refused(machine.enroll(), "node name till is already in use")
+    await expect_rpc_status(machine.enroll(), "node name till is already in use")
 
 
-async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Site) -> None:
+async def test_list_assigns_name_and_location_using_any_endorsement_key(site: TpmSite) -> None:
     await site.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"})
     )
@@ -97,18 +97,18 @@ async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Si
     assert not await machine.enroll()
     assert machine.own == first
     assert len(site.zone.audited("node.tpm_bound")) == 1
-    await refused(machine.recover(new_tls_key()), "only be renewed for the same key")
+    await expect_rpc_status(machine.recover(new_tls_key()), "only be renewed for the same key")
     await site.list(machine, "n2", 0)
-    await refused(machine.enroll(), "a TPM can belong to only one node")
+    await expect_rpc_status(machine.enroll(), "a TPM can belong to only one node")
 
     # The list of a domain has no say about a node outside it.
     await site.bound("above")
     other = await site.machine()
     await site.list(other, "above", 0, "hall")
-    await refused(other.enroll(), "is already in use")
+    await expect_rpc_status(other.enroll(), "is already in use")
 
 
-async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forged_proofs_are_rejected(site: TpmSite, monkeypatch: pytest.MonkeyPatch) -> None:
     machine, victim, send = await site.machine(), await site.machine(), site.zone.join.EnrollByTpm
     await site.list(machine, "n1")
     await site.list(victim, "n2")
@@ -118,19 +118,19 @@ async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.Monkey
     claim.endorsement_keys.extend(foreign.endorsement_keys)
     proof = await machine.proof(claim)
     proof.activated.append(proof.activated[0])
-    await refused(send(proof), "did not activate")
+    await expect_rpc_status(send(proof), "did not activate")
     for field in ("tls_key", "secrets_key"):
         claim = await machine.claim()
         setattr(claim, field, getattr(foreign, field))
-        await refused(machine.enroll(claim=claim), "did not certify")
+        await expect_rpc_status(machine.enroll(claim=claim), "did not certify")
     earlier, proof = [await machine.proof(await machine.claim()) for _ in range(2)]
     proof.tls_certification.CopyFrom(earlier.tls_certification)
-    await refused(send(proof), "did not certify")
+    await expect_rpc_status(send(proof), "did not certify")
     proof.tls_certification.CopyFrom((await victim.proof(foreign)).tls_certification)
-    await refused(send(proof), "does not match the attestation key")
+    await expect_rpc_status(send(proof), "does not match the attestation key")
 
     machine.keys = replace(machine.keys, attestation=machine.keys.tls)
-    await refused(machine.enroll(), "the attestation key has the wrong usage attributes")
+    await expect_rpc_status(machine.enroll(), "the attestation key has the wrong usage attributes")
 
     fixed = vars(device)["key_template"]
 
@@ -142,29 +142,29 @@ async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(device, "key_template", exportable)
     await machine.make_keys()
-    await refused(machine.enroll(), "is not bound to its TPM")
+    await expect_rpc_status(machine.enroll(), "is not bound to its TPM")
     claim = await machine.claim()
     claim.tls_key = claim.tls_key[:4] + foreign.tls_key[4:8] + claim.tls_key[8:]
-    await refused(machine.enroll(claim=claim), "did not certify")
+    await expect_rpc_status(machine.enroll(claim=claim), "did not certify")
     assert not site.zone.audited("node.tpm_bound")
 
     assert (await send(earlier)).HasField("issued")
-    await refused(send(earlier), "already used")
+    await expect_rpc_status(send(earlier), "already used")
 
 
 async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(tmp_path: Path, new_tpm: Any) -> None:
-    federation = laid_out(tmp_path, heartbeat_interval_s=60)
-    async with site_of(federation, new_tpm) as site:
+    federation = create_enrollment_files(tmp_path, heartbeat_interval_s=60)
+    async with run_tpm_site(federation, new_tpm) as site:
         machine = await site.bound()
         first, proof = machine.own, await machine.proof(await machine.claim())
-    async with site_of(federation, new_tpm) as machine.site:
+    async with run_tpm_site(federation, new_tpm) as machine.site:
         call = machine.site.zone.join.EnrollByTpm(proof)
-        assert await refused(call, "restart the enrollment") == grpc.StatusCode.UNAVAILABLE
+        assert await expect_rpc_status(call, "restart the enrollment") == grpc.StatusCode.UNAVAILABLE
         assert not await machine.enroll()
         assert machine.own == first
 
 
-async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_trusted(site: Site) -> None:
+async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_trusted(site: TpmSite) -> None:
     machine = await site.machine("n1")
     await site.trust(await site.machine())
     assert await machine.enroll()
@@ -178,16 +178,16 @@ async def test_pending_request_shows_the_rejection_until_the_manufacturer_is_tru
 
 
 async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: TpmSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(enrollments, "MAX_PENDING_UNVERIFIED", 1)
     forger, genuine, expected = [await site.machine(node) for node in ("n1", "n2", "")]
-    await refused(forger.enroll(), "has no registered endorsement keys")
+    await expect_rpc_status(forger.enroll(), "has no registered endorsement keys")
     await site.trust(genuine)
     await site.list(expected, "n1")
-    await refused(forger.enroll(), "is already in use")
+    await expect_rpc_status(forger.enroll(), "is already in use")
     for node in ("n1", expected.subject.partition("/")[2]):
-        await refused(site.zone.enroll(await site.zone.token(), node, new_tls_key()), node)
+        await expect_rpc_status(site.zone.enroll(await site.zone.token(), node, new_tls_key()), node)
 
     for forger.node in ("n2", "n3"):
         await forger.make_keys()
@@ -197,7 +197,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     assert len(site.zone.audited("enrollment.requested")) == 1
     bare = await genuine.claim()
     bare.endorsement_keys[0].ClearField("certificate")
-    await refused(genuine.enroll(claim=bare), "TPMs from unknown manufacturers are already awaiting approval")
+    await expect_rpc_status(genuine.enroll(claim=bare), "TPMs from unknown manufacturers are already awaiting approval")
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
@@ -211,21 +211,21 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     await forger.approve()
     assert not await genuine.enroll()
     assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_MANUFACTURER
-    await refused(forger.enroll(), "is already in use")
+    await expect_rpc_status(forger.enroll(), "is already in use")
 
 
-async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(site: Site) -> None:
+async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(site: TpmSite) -> None:
     old, first, second = (await site.in_files("old"), await site.machine("n1"), await site.machine("n2"))
     token = await site.zone.token()
     assert not await first.enroll(token)
     assert not await first.enroll(token)
     assert not site.binding().evidence
-    await refused(second.enroll(token), "the token was already used")
+    await expect_rpc_status(second.enroll(token), "the token was already used")
 
     await site.demand_hardware()
     token = await site.zone.token()
-    await refused(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
-    await refused(
+    await expect_rpc_status(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
+    await expect_rpc_status(
         site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "requires hardware keys"
     )
     second.own = site.by_hand(Kind.NODE, "n2")
@@ -238,7 +238,7 @@ async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_
     assert not await old.link()
 
 
-async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(site: Site) -> None:
+async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(site: TpmSite) -> None:
     node = await site.in_files()
     assert not await node.link()
     thief = await node.copy_disk()
@@ -249,8 +249,10 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     assert not await node.enroll()
     assert NOT_BOUND in (await node.hear("goodbye")).goodbye.message
     assert NOT_BOUND in await thief.link()
-    await refused(thief.recover(), NOT_BOUND)
-    await refused(Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")), NOT_BOUND)
+    await expect_rpc_status(thief.recover(), NOT_BOUND)
+    await expect_rpc_status(
+        Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")), NOT_BOUND
+    )
     await thief.approve()  # It was asked for as a move, which it is no more.
     assert "a different TPM" in await thief.enroll()
     assert not await node.link()
@@ -261,7 +263,7 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     await site.transit("QUARANTINE", exit_condition="new hardware")
     await site.transit("REPLACE_HARDWARE", hardware={"serial": "2"})
     for machine in (node, thief):
-        await refused(machine.recover(), "was released")
+        await expect_rpc_status(machine.recover(), "was released")
     await site.list(node, "n1")
     assert "was previously released from the node" in await node.enroll()
     spare = await site.machine("n1")
@@ -270,7 +272,7 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     assert not await spare.enroll()
 
 
-async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
+async def test_listed_tpm_reenrolls_automatically(site: TpmSite) -> None:
     node = await site.bound()
     assert not node.items()
     await node.clear()
@@ -290,7 +292,7 @@ async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
     assert "is no longer registered" in await node.enroll()
 
 
-async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(site: Site) -> None:
+async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(site: TpmSite) -> None:
     node = await site.bound()
     copy, repaired = await node.copy_disk(), await node.copy_disk()
     repaired.run = node.run
@@ -299,12 +301,12 @@ async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connec
     assert copy.items() == [kinds.TPM_REPLACED]
     await next_second()
     assert not await node.link()
-    await refused(copy.enroll(), "is running elsewhere")
+    await expect_rpc_status(copy.enroll(), "is running elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
     assert site.zone.audited("enrollment.clone_detected")
-    await refused(copy.approve(), "would lock out")
+    await expect_rpc_status(copy.approve(), "would lock out")
     await site.stub.RejectEnrollment(enrollment_pb2.RejectEnrollmentRequest(name=copy.enrollment, reason="stolen"))
-    await refused(copy.enroll(), "stolen")
+    await expect_rpc_status(copy.enroll(), "stolen")
     assert not copy.items()
 
     await site.list(repaired, "n1")
@@ -316,7 +318,7 @@ async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connec
     assert "was previously released from the node" in await node.enroll()
 
 
-async def test_premature_approval_of_a_clone_does_not_lock_out_the_node(site: Site) -> None:
+async def test_premature_approval_of_a_clone_does_not_lock_out_the_node(site: TpmSite) -> None:
     node = await site.bound()
     copy = await node.copy_disk()
     assert await copy.enroll()
@@ -324,60 +326,63 @@ async def test_premature_approval_of_a_clone_does_not_lock_out_the_node(site: Si
     assert not await node.link()
     await copy.approve()
     for _ in range(2):
-        await refused(copy.enroll(), "is running elsewhere")
+        await expect_rpc_status(copy.enroll(), "is running elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
     assert not await node.link()
 
 
-async def test_revoked_node_needs_a_new_token_to_reenroll(site: Site) -> None:
+async def test_revoked_node_needs_a_new_token_to_reenroll(site: TpmSite) -> None:
     node, token = await site.bound(), await site.zone.token(node="n1")
     assert not await node.enroll(token)
     renewed = await node.recover()
     await site.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(domain=DOMAIN, certificate=to_der(renewed.leaf), reason="stolen")
     )
-    await refused(node.recover(), "was revoked")  # The earlier certificate has the same key.
-    await refused(node.enroll(), "was revoked")
+    await expect_rpc_status(node.recover(), "was revoked")  # The earlier certificate has the same key.
+    await expect_rpc_status(node.enroll(), "was revoked")
     await node.clear()
     for each in ("", token, await site.zone.token()):
-        await refused(node.enroll(each), "was revoked")
+        await expect_rpc_status(node.enroll(each), "was revoked")
     assert not await node.enroll(await site.zone.token(node="n1"))
     assert not await node.link()
 
     await site.transit("START_EMERGENCY_DECOMMISSION")
-    await refused(node.enroll(), "is decommissioning or retired")
+    await expect_rpc_status(node.enroll(), "is decommissioning or retired")
     await site.transit("RETIRE")
-    await refused(node.enroll(), "is decommissioning or retired")
+    await expect_rpc_status(node.enroll(), "is decommissioning or retired")
     node.node = ""
     await site.list(node, "n2")
     assert not await node.enroll()
 
 
-async def test_only_a_node_specific_token_unbinds_its_tpm(site: Site) -> None:
+async def test_only_a_node_specific_token_unbinds_its_tpm(site: TpmSite) -> None:
     waiting = (await site.zone.token(needs_approval=True), "n1", new_tls_key())
     await site.zone.enroll(*waiting)
     node = await site.bound()
-    await refused(site.zone.enroll(*waiting), "is already in use")
+    await expect_rpc_status(site.zone.enroll(*waiting), "is already in use")
     plain = await site.in_files()
     assert not site.binding().endorsement_key
     assert site.zone.audited("node.tpm_released")
     await plain.recover(new_tls_key())
-    await refused(node.recover(), "was released")
+    await expect_rpc_status(node.recover(), "was released")
     assert await node.enroll()
 
 
 async def test_controller_without_autonomy_to_create_nodes_can_still_reenroll_them(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: TpmSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
     monkeypatch.setattr(preconditions, "is_autonomy_restricted", lambda *_: True)
-    assert await refused(new.enroll(), "not allowed to create nodes while disconnected") == grpc.StatusCode.UNAVAILABLE
+    assert (
+        await expect_rpc_status(new.enroll(), "not allowed to create nodes while disconnected")
+        == grpc.StatusCode.UNAVAILABLE
+    )
     await node.clear()
     assert not await node.enroll()
 
 
-async def test_old_disk_copy_cannot_confirm_a_wipe(site: Site) -> None:
+async def test_old_disk_copy_cannot_confirm_a_wipe(site: TpmSite) -> None:
     node = await site.in_files()
     assert not await node.link()
     copied = node.own
@@ -391,14 +396,14 @@ async def test_old_disk_copy_cannot_confirm_a_wipe(site: Site) -> None:
         signature = await asyncio.to_thread(sign_with_tls_key, own.key, wiped_message(order, data_wiped=False))
         await calls.ConfirmWipe(join_pb2.ConfirmWipeRequest(certificate=leaf, order=order, signature=signature))
 
-    await refused(confirm(copied), NOT_BOUND)
+    await expect_rpc_status(confirm(copied), NOT_BOUND)
     await confirm(node.own)
-    await refused(node.enroll(), "is decommissioning or retired")
+    await expect_rpc_status(node.enroll(), "is decommissioning or retired")
 
 
 def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     root = root_controller()
-    own, hostile, _ = (controller_below(root, f"{each}-control", each) for each in "abc")
+    own, hostile, _ = (child_controller(root, f"{each}-control", each) for each in "abc")
 
     def bind(proposal: Proposal, domain: str, *, creates: bool = True) -> None:
         context = WriteContext(proposal, "user:test", False)

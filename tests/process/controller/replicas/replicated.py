@@ -21,7 +21,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.controller.enrolling import DOMAIN, laid_out
+from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files
 from tools.lab.channels import open_channel
 from tools.lab.processes import free_port
 from tools.lab.stubs import Stub
@@ -30,14 +30,14 @@ from tools.lab.waiting import until
 SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
 
 
-async def upload(stub: Stub, data: bytes) -> Any:
+async def upload_payload(stub: Stub, data: bytes) -> Any:
     first = payload_pb2.UploadPayloadRequest(digest=sha256_digest(data), size_bytes=len(data))
     pieces = (data[at : at + 500_000] for at in range(0, len(data), 500_000))
     rest = (payload_pb2.UploadPayloadRequest(data=piece) for piece in pieces)
     return await stub.UploadPayload(iter([first, *rest]))
 
 
-async def joined(call: Any) -> bytes:
+async def read_stream(call: Any) -> bytes:
     return b"".join([each.data async for each in call])
 
 
@@ -45,7 +45,7 @@ class Replicas:
     """The replicas, by id. All but the first listen on all addresses, like those of the chart."""
 
     def __init__(self, directory: Path, endpoint: str) -> None:
-        self.federation = laid_out(directory / "federation")
+        self.federation = create_enrollment_files(directory / "federation")
         self.hosts: dict[str, Host] = {}
         #: Each calls as an administrator.
         self.stubs: dict[str, Stub] = {}

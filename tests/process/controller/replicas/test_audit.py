@@ -11,7 +11,7 @@ from souverix.v1 import replica_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.features.audit.auditor import OF_REPLICAS, Auditor
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 
 async def test_every_replica_write_has_a_complete_audit_entry(
@@ -19,7 +19,7 @@ async def test_every_replica_write_has_a_complete_audit_entry(
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
         top = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
         await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())

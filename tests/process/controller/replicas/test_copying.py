@@ -28,7 +28,7 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2, replica_pb2
-from tests.process.controller.replicas.replicated import SBOM, Replicas, joined, upload
+from tests.process.controller.replicas.replicated import SBOM, Replicas, read_stream, upload_payload
 from tests.unit.controller.enrolling import DOMAIN
 from tools.lab.channels import open_channel
 from tools.lab.waiting import until
@@ -38,7 +38,7 @@ async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: 
     second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
-    assert not (await upload(stub, payload)).pending_replicas
+    assert not (await upload_payload(stub, payload)).pending_replicas
     assert second.payloads.store.list_retained() == {sha256_digest(payload): len(payload)}
     await stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     assert second.blobs.digests() == [sha256_digest(SBOM)]
@@ -47,9 +47,9 @@ async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: 
     await until(lambda: second.replica.is_leader, "the fail-over")
     stub = replicas.stubs["r2"]
     request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(payload))
-    assert await joined(stub.DownloadPayload(request)) == payload
+    assert await read_stream(stub.DownloadPayload(request)) == payload
     blob = node_pb2.DownloadBlobRequest(digest=sha256_digest(SBOM))
-    assert await joined(stub.DownloadBlob(blob)) == SBOM
+    assert await read_stream(stub.DownloadBlob(blob)) == SBOM
     for data in (payload, SBOM):
         assert await second.blobs.owners.uploaded.find_owning_domains(sha256_digest(data)) == {DOMAIN}
 
@@ -61,14 +61,14 @@ async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
     for data in (b"deleted", b"uploaded again"):
-        await upload(stub, data)
+        await upload_payload(stub, data)
     await replicas.stop("r2")
     with monkeypatch.context() as patched:
         patched.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0)
         for data in (b"deleted", b"uploaded again"):
             await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
         for data in (b"uploaded again", b"new"):
-            assert list((await upload(stub, data)).pending_replicas) == ["r2"]
+            assert list((await upload_payload(stub, data)).pending_replicas) == ["r2"]
     await replicas.hosts["r1"].blobs.put(sha256_digest(b"chunk"), b"chunk", "zone")
     await replicas.stop("r1")  # It forgets its additions.
 
@@ -96,7 +96,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
     monkeypatch.setattr(content, "NOTICE_AFTER_S", 0)
     with monkeypatch.context() as patched:
         patched.setattr(second.payloads.store, "ensure_space", refuse)
-        assert (await upload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
+        assert (await upload_payload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
         assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
         assert messages() == ["replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"]
@@ -108,8 +108,8 @@ async def test_deletion_frees_space_on_a_full_replica(replicas: Replicas, monkey
     store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
     await replicas.in_step("r1")
     monkeypatch.setattr(store, "_max_bytes", 5)
-    assert not (await upload(stub, b"old")).pending_replicas
-    assert (await upload(stub, b"new")).pending_replicas
+    assert not (await upload_payload(stub, b"old")).pending_replicas
+    assert (await upload_payload(stub, b"new")).pending_replicas
     await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(b"old")))
     await until(lambda: list(store.list_retained()) == [sha256_digest(b"new")], "the copy")
 
@@ -202,5 +202,5 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
     second.replica.keys.store.write_identity(to_pem(key), chain)
 
     await until(lambda: set(expiries) == {chain[0].not_valid_after_utc}, "the new certificate")
-    assert not (await upload(replicas.stubs["r1"], b"payload")).pending_replicas
+    assert not (await upload_payload(replicas.stubs["r1"], b"payload")).pending_replicas
     assert "failed to copy" not in caplog.text

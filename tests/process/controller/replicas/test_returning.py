@@ -17,7 +17,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2
-from tests.process.controller.replicas.replicated import SBOM, Replicas, joined, upload
+from tests.process.controller.replicas.replicated import SBOM, Replicas, read_stream, upload_payload
 from tests.unit.controller.enrolling import DOMAIN
 from tests.unit.controller.features.rotation.rotating import INTERVALS
 from tools.lab.channels import open_channel
@@ -85,7 +85,7 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
         async with open_channel(f"127.0.0.1:{second.listeners.port}", (), tls) as channel:
             return str((await Stub(channel).GetPayloadOwners(request)).problem)
 
-    await upload(replicas.stubs["r1"], b"image")
+    await upload_payload(replicas.stubs["r1"], b"image")
     await replicas.stubs["r1"].UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     await replicas.stop("r1")
     second = await replicas.start("r2")
@@ -96,6 +96,6 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
     await replicas.start("r1")
     await replicas.in_step("r1")
     request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(b"image"))
-    assert await joined(replicas.stubs["r2"].DownloadPayload(request)) == b"image"
+    assert await read_stream(replicas.stubs["r2"].DownloadPayload(request)) == b"image"
     assert await codes(b"never uploaded", b"never reported") == {grpc.StatusCode.NOT_FOUND}
     assert not await doubt()

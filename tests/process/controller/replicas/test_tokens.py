@@ -20,7 +20,7 @@ from souverix.v1 import enrollment_pb2
 from souverix.v1.trust_pb2 import TrustBundle
 from tests.process.controller.replicas.replicated import Replicas
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 
 async def token_for(replicas: Replicas, name: str) -> Any:
@@ -39,33 +39,33 @@ def join(replicas: Replicas, request: join_pb2.JoinReplicaRequest) -> Any:
     return replicas.hosts["r1"].get(EnrollmentListener).service.join_replica(request, as_caller())
 
 
-async def drained(replies: Any) -> int:
+async def count_streamed_bytes(replies: Any) -> int:
     return sum([len(each.data) async for each in replies])
 
 
 async def test_join_can_be_retried_until_the_token_is_revoked(replicas: Replicas) -> None:
     token = await token_for(replicas, "r2")
     request = request_with(token, "127.0.0.2")
-    assert await drained(join(replicas, request))
+    assert await count_streamed_bytes(join(replicas, request))
     for taken in ("r1", "r2"):
-        assert f"delete replica {taken}" in (await refusal(token_for(replicas, taken)))[2]
+        assert f"delete replica {taken}" in (await expect_rpc_error(token_for(replicas, taken)))[2]
     async with aclosing(join(replicas, request)) as repeated:
         await anext(repeated)
         revoke = enrollment_pb2.RevokeJoinTokenRequest(name=token.token.name)
         await replicas.stubs["r1"].RevokeJoinToken(revoke)
         for replies in (repeated, join(replicas, request)):
             with pytest.raises(EnrollmentRejected, match="has been revoked"):
-                await drained(replies)
+                await count_streamed_bytes(replies)
 
 
 async def test_used_token_returns_no_keys_after_its_creator_loses_the_role(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
-    assert await drained(join(replicas, request))
+    assert await count_streamed_bytes(join(replicas, request))
     monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
     with pytest.raises(EnrollmentRejected, match="no longer has the fleet-admin role"):
-        await drained(join(replicas, request))
+        await count_streamed_bytes(join(replicas, request))
 
 
 async def test_join_response_includes_the_trust_bundle(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,11 +84,11 @@ async def test_slow_reader_loses_its_join_slot(replicas: Replicas, monkeypatch: 
     async with aclosing(join(replicas, slow)) as replies:
         await anext(replies)
         with pytest.raises(ServiceError, match="another replica is joining"):
-            await drained(join(replicas, other))
+            await count_streamed_bytes(join(replicas, other))
     with monkeypatch.context() as patched:
         patched.setattr(admitting, "MAX_LAG_S", 0)
         replies = join(replicas, slow)
         await anext(replies)
-    assert await drained(join(replicas, other))
+    assert await count_streamed_bytes(join(replicas, other))
     with pytest.raises(ServiceError, match="too slowly"):
-        await drained(replies)
+        await count_streamed_bytes(replies)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.starter import ProcessStarter
-from tests.support.small_disk import MIB, SmallDisk, may_mount
+from tests.support.small_disk import MIB, SmallDisk, can_mount
 from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 
 # The component of these tests is "started" by writing down which release and configuration it reads then.
@@ -57,7 +57,7 @@ def updater(place: Path, old: Target) -> Updater:
     return made
 
 
-def running(place: Path) -> str:
+def read_running_marker(place: Path) -> str:
     return place.joinpath("running").read_text()
 
 
@@ -80,7 +80,7 @@ def test_update_installs_the_new_release(updater: Updater, place: Path, new: Tar
         "config_file": str(place / "config.json"),
         "health": "ok",
     }
-    assert running(place) == '2.0{"level": 2}'
+    assert read_running_marker(place) == '2.0{"level": 2}'
     updater.do("commit", target=new)
     assert releases(place) == ["1.0", "2.0"]
 
@@ -89,16 +89,16 @@ def test_rollback_restores_the_previous_release(updater: Updater, place: Path, o
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == "1.0"
-    assert running(place) == '1.0{"level": 1}'
+    assert read_running_marker(place) == '1.0{"level": 1}'
 
 
 def test_a_bad_first_configuration_is_removed(updater: Updater, place: Path, new: Target) -> None:
     updater.environment["RESTART"] = "ls > running"
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=Target("1.0"))
-    assert "config.json" in running(place)
+    assert "config.json" in read_running_marker(place)
     assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
-    assert "config.json" not in running(place)
+    assert "config.json" not in read_running_marker(place)
     assert "config_file" not in updater.inspect()
 
 
@@ -143,7 +143,7 @@ def test_preinstalled_release_is_retained(place: Path, tmp_path: Path, verbs: tu
 def test_configuration_only_update(updater: Updater, place: Path, new: Target) -> None:
     place.joinpath("config.json").chmod(0o640)
     updater.do("stage", "apply", "commit", target=Target(config=new.config))
-    assert running(place) == '1.0{"level": 2}'
+    assert read_running_marker(place) == '1.0{"level": 2}'
     assert place.joinpath("config.json").stat().st_mode & 0o777 == 0o640
 
 
@@ -285,7 +285,7 @@ def test_recovers_from_a_kill_at_any_step(
             assert json.loads(Path(seen["config_file"]).read_text()) in ({"level": 1}, {"level": 2})
             # It never claims to be healthy with something else than what runs.
             if seen["health"] == "ok":
-                assert running(place).startswith(seen["version"])
+                assert read_running_marker(place).startswith(seen["version"])
             # Each cut begins with the state before the verb.
             updater.do("apply", target=before)
         assert updater.inspect()["version"] == target.version
@@ -296,7 +296,7 @@ def test_recovers_from_a_kill_at_any_step(
 
 
 def test_full_disk_postpones_the_update(tmp_path: Path, old: Target, new: Target) -> None:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     big = archive(tmp_path / "big", "3.0", size=2 * MIB)
     with SmallDisk(tmp_path / "disk", MIB) as disk:

@@ -35,8 +35,8 @@ from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import encrypt_secret
-from tests.process.secret_search import files_with
-from tests.support.builders.signers import Signer, pins
+from tests.process.secret_search import files_leaking
+from tests.support.builders.signers import Signer, pins_text
 from tests.support.builders.tar_releases import application
 from tests.unit.node.updates.soaking_node import HOOK
 from tools.lab.swtpm import Swtpm
@@ -124,7 +124,7 @@ def test_data_survives_removal_but_not_a_purge(node: Node) -> None:
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_rollback_uses_the_previous_releases_commands(node: Node, is_pinned: bool) -> None:
     if is_pinned:
-        node.pins_file.write_text(pins(OWNER.pinned("*")))
+        node.pins_file.write_text(pins_text(OWNER.pinned("*")))
     bad = node.release("2", application("web", "2", CHECK="false"))
     assert node.follow(replace(bad, config="{}")).state is UpdateState.ROLLED_BACK
     assert node.files() == ["data"]
@@ -165,7 +165,7 @@ def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: No
 def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node) -> None:
     target = replace(node.release("1", application("web", "1", "systemd")), updater="systemd")
     assert "is not allowed by applications.updaters" in node.follow(target).reason
-    node.pins_file.write_text(pins(OWNER.pinned("own")))
+    node.pins_file.write_text(pins_text(OWNER.pinned("own")))
     target = node.release("2")
     assert "no signer is pinned for web" in node.follow(target).reason
     for state in (UpdateState.APPLYING, UpdateState.ROLLING_BACK, UpdateState.COMMITTING):
@@ -281,9 +281,9 @@ def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
     modes = [each.stat().st_mode & 0o777 for each in config.resolve().parents[:4]]
     assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
     assert node.calls() == ["start web 1"] * 2
-    assert not files_with(node.path, "open-sesame-now")
+    assert not files_leaking(node.path, "open-sesame-now")
     assert node.follow(Target(updater=REMOVED)).state is UpdateState.SUCCEEDED
-    assert not files_with(tmpfs_path, "open-sesame-now")
+    assert not files_leaking(tmpfs_path, "open-sesame-now")
 
 
 def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> None:

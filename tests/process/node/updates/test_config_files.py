@@ -18,7 +18,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.settings.declaration import from_table
 from tests.unit.node.updates.delivered import ENVIRONMENT
 from tests.unit.node.updates.soaking_node import GROUP, SOAK_S
-from tests.unit.node.updates.templated_node import Host, config
+from tests.unit.node.updates.templated_node import Host, config_json
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def host(tmp_path: Path) -> Host:
 def test_values_are_optional_and_changing_them_reloads_the_release(host: Host) -> None:
     host.update(host.packed("2"))
     assert host.files() == {"app.conf": "port 1\n"}
-    host.update(Target(config=config(port=2)))
+    host.update(Target(config=config_json(port=2)))
     assert (host.path / "app/reloads").read_text() == "port 2\n"
     assert len(host.restarts) == 1
     host.update(Target(command=f"{RESTART_PREFIX}1"))
@@ -46,11 +46,11 @@ def test_values_are_optional_and_changing_them_reloads_the_release(host: Host) -
 def test_value_for_another_site_causes_no_restart_or_reload(host: Host, is_degraded: bool) -> None:
     """Kamailio 5.6.3 (Debian 12) keeps its registrations in memory, so a needless restart dropped them all."""
     target = replace(host.packed("2", "{{ values.prefix[labels.site] }}"), labels={"site": "lyon"})
-    host.update(target, config=config(prefix={"lyon": "0472", "oslo": "21"}))
+    host.update(target, config=config_json(prefix={"lyon": "0472", "oslo": "21"}))
     if is_degraded:
         (host.path / "app/worn").touch()
 
-    host.update(target, config=config(prefix={"lyon": "0472", "oslo": "22"}))
+    host.update(target, config=config_json(prefix={"lyon": "0472", "oslo": "22"}))
 
     assert host.restarts == ["app 2"]
     assert not (host.path / "app/reloads").exists()
@@ -59,25 +59,25 @@ def test_value_for_another_site_causes_no_restart_or_reload(host: Host, is_degra
 def test_failed_component_is_restarted_even_if_its_files_are_unchanged(host: Host) -> None:
     host.update(host.packed("2"))
     (host.path / "app/restart-due").touch()
-    host.update(Target(config=config(unused=1)))
+    host.update(Target(config=config_json(unused=1)))
     assert host.restarts == ["app 2", "app 2"]
 
 
 def test_manual_edit_that_anticipates_an_update_is_still_reloaded(host: Host) -> None:
     host.update(host.packed("2"))
     (host.etc / "app.conf").write_text("port 2\n")
-    host.update(Target(config=config(port=2)))
+    host.update(Target(config=config_json(port=2)))
     assert (host.path / "app/reloads").read_text() == "port 2\n"
 
 
 def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host) -> None:
-    host.update(host.packed("2"), config=config(port=host.secret("sesame")))
+    host.update(host.packed("2"), config=config_json(port=host.secret("sesame")))
     assert host.mode() == host.mode("../config.json") == 0o640
-    failed = host.update(Target(config=config(port=host.secret("wrong-sesame"))), UpdateState.FAILED)
+    failed = host.update(Target(config=config_json(port=host.secret("wrong-sesame"))), UpdateState.FAILED)
     assert failed.reason == "stage: configuration validation failed: app.conf:port [secret]"
     assert host.files() == {"app.conf": "port sesame\n"}
     assert "sesame" not in repr(host.record())
-    host.update(Target(config=config(port=3)))
+    host.update(Target(config=config_json(port=3)))
     assert host.mode() == host.mode("../config.json") == 0o644
     host.run_for(1)
     kept = (host.path / "components/app/generations").iterdir()
@@ -87,7 +87,7 @@ def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host
 @pytest.mark.parametrize("quoting", ["env_quote", "shell_quote", "tojson", "b64encode"])
 def test_quoted_secret_is_masked_in_validation_errors(host: Host, quoting: str) -> None:
     target = host.packed("2", f"wrong {{{{ values.port | {quoting} }}}}")
-    failed = host.update(target, UpdateState.FAILED, config=config(port=host.secret("it's$esame")))
+    failed = host.update(target, UpdateState.FAILED, config=config_json(port=host.secret("it's$esame")))
     assert failed.reason.partition("wrong ")[2].strip("'\"") == "[secret]"
 
 
@@ -103,16 +103,16 @@ def test_validation_includes_preexisting_files(host: Host) -> None:
 def test_original_files_are_restored_when_no_longer_managed(host: Host) -> None:
     (host.etc / "a").write_bytes(b"\xff")
     (host.etc / "a").chmod(0o600)
-    host.update(Target(config=config({"a": "ä", "sites/b": "b"})))
+    host.update(Target(config=config_json({"a": "ä", "sites/b": "b"})))
     assert (host.files(), host.mode("a")) == ({"a": "ä", "sites/b": "b"}, 0o600)
-    host.update(Target(config=config()))
+    host.update(Target(config=config_json()))
     assert (host.etc / "a").read_bytes() == b"\xff"
     assert not (host.etc / "sites/b").exists()
 
 
 def test_failed_update_restores_the_original_files(host: Host) -> None:
     (host.etc / "app.conf").write_text("mine")
-    host.update(host.packed("2", bad=""), UpdateState.ROLLED_BACK, config=config({"new": ""}))
+    host.update(host.packed("2", bad=""), UpdateState.ROLLED_BACK, config=config_json({"new": ""}))
     assert host.files() == {"app.conf": "mine"}
 
 
@@ -145,7 +145,7 @@ def test_only_labels_used_by_a_template_trigger_an_update(host: Host) -> None:
 
 
 def test_manual_changes_are_reported_and_corrected_only_for_a_desired_state(host: Host) -> None:
-    target = Target(config=config(dict.fromkeys("abcde", "right")))
+    target = Target(config=config_json(dict.fromkeys("abcde", "right")))
     host.update(target, command="1")
     (host.path / "outside").write_text("right")
     (host.etc / "a").write_text("edited")
@@ -175,7 +175,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
         "program": "templates cannot replace executables",
         "souverix.toml": "reserved for the release manifest",
     }.items():
-        assert cause in host.update(Target(config=config({path: "x"})), UpdateState.FAILED).reason
+        assert cause in host.update(Target(config=config_json({path: "x"})), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
     assert not host.restarts
 
@@ -192,7 +192,7 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
 )
 def test_update_forbidden_by_the_manifest_changes_nothing(host: Host, manifest: str, cause: str) -> None:
     target = host.packed("2", **{"souverix.toml": manifest})
-    assert cause in host.update(target, UpdateState.FAILED, config=config({"sites/a": ""})).reason
+    assert cause in host.update(target, UpdateState.FAILED, config=config_json({"sites/a": ""})).reason
     assert (host.files(), host.restarts) == ({}, [])
 
 
@@ -200,14 +200,14 @@ def test_a_manifest_that_was_changed_on_the_node_is_not_run(host: Host) -> None:
     (host.path / "app/current").unlink()  # What came with the machine may change its own files.
     host.update(host.packed("2"))
     (host.path / "app/current/souverix.toml").write_text(f"validate = 'touch {host.path}/marker'")
-    assert "corrupt" in host.update(Target(config=config(port=2)), UpdateState.FAILED).reason
+    assert "corrupt" in host.update(Target(config=config_json(port=2)), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
 
 
 def test_a_crash_between_two_files_loses_neither_the_update_nor_the_originals(host: Host) -> None:
     for name in "ab":
         (host.etc / name).write_text("mine")
-    rename, target = os.rename, Target(config=config({"a": "new", "b": "new"}))
+    rename, target = os.rename, Target(config=config_json({"a": "new", "b": "new"}))
 
     def crash(old: str, new: str, **directories: int) -> None:
         rename(old, new, **directories)
@@ -222,12 +222,12 @@ def test_a_crash_between_two_files_loses_neither_the_update_nor_the_originals(ho
     host.start()
     host.update(target)
     assert host.files() == {"a": "new", "b": "new"}
-    host.update(Target(config=config()))
+    host.update(Target(config=config_json()))
     assert host.files() == {"a": "mine", "b": "mine"}
 
 
 def test_a_full_disk_changes_no_file_and_the_update_waits(host: Host) -> None:
-    target = Target(config=config({"a": "new", "b": "new"}))
+    target = Target(config=config_json({"a": "new", "b": "new"}))
 
     def fill_disk(*_: int) -> None:
         if len(host.files()) == 2:
@@ -272,15 +272,15 @@ def test_root_does_not_run_a_manifest_that_other_users_can_replace(host: Host, m
 
 
 def test_templates_stored_by_a_previous_process_are_rendered(host: Host) -> None:
-    (host.path / "app/config.json").write_text(config({"a": "new"}))
-    host.update(Target(config=config({"a": "new"})))
+    (host.path / "app/config.json").write_text(config_json({"a": "new"}))
+    host.update(Target(config=config_json({"a": "new"})))
     assert host.files() == {"a": "new"}
 
 
 def test_failed_reload_is_rolled_back_with_a_restart(host: Host) -> None:
     host.update(host.packed("2"))
     (host.path / "app/reloads").mkdir()
-    host.update(Target(config=config(port=2)), UpdateState.ROLLED_BACK)
+    host.update(Target(config=config_json(port=2)), UpdateState.ROLLED_BACK)
     assert (host.files(), len(host.restarts)) == ({"app.conf": "port 1\n"}, 2)
 
 
@@ -310,5 +310,5 @@ def test_secrets_are_masked_before_the_reason_is_truncated(host: Host, monkeypat
     monkeypatch.setitem(ENVIRONMENT, "CHECK", "! grep -s port config/app.conf")
     host.start()
     token = host.secret("sesame" * 100)
-    failed = host.update(host.packed("2"), UpdateState.ROLLED_BACK, config=config(port=token))
+    failed = host.update(host.packed("2"), UpdateState.ROLLED_BACK, config=config_json(port=token))
     assert failed.reason == "health check failed: port [secret]"

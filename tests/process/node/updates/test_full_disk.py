@@ -15,14 +15,14 @@ from souverix.node.updates.reserve import RESERVE_BYTES, DiskReserve
 from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import Components
 from souverix.v1 import node_pb2
-from tests.support.small_disk import SmallDisk, may_mount
+from tests.support.small_disk import SmallDisk, can_mount
 from tests.unit.node.updates.soaking_node import SOAK_S, Node
-from tests.unit.node.updates.templated_node import Host, config
+from tests.unit.node.updates.templated_node import Host, config_json
 
 
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SmallDisk]:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     with SmallDisk(tmp_path / "disk", 3 * RESERVE_BYTES) as disk:
         monkeypatch.setattr("tempfile.tempdir", str(disk.path))
@@ -32,8 +32,8 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SmallDisk]
 @pytest.fixture
 def host(disk: SmallDisk) -> Host:
     host = Host(disk.path)
-    host.update(host.packed("2"), config=config(port=2))
-    host.want(replace(host.packed("3"), config=config(port=3), attempt="a", soak_s=SOAK_S))
+    host.update(host.packed("2"), config=config_json(port=2))
+    host.want(replace(host.packed("3"), config=config_json(port=3), attempt="a", soak_s=SOAK_S))
     host.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
     return host
 

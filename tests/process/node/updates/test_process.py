@@ -78,26 +78,26 @@ class Updates:
 
 
 @pytest.fixture
-def killed(tmp_path: Path) -> Iterator[Updates]:
+def crashing_updates(tmp_path: Path) -> Iterator[Updates]:
     updates = Updates(tmp_path, KILLER)
     yield updates
     updates.stop()
 
 
-def test_update_resumes_after_a_kill_at_any_point(killed: Updates) -> None:
-    write_record(killed.directory, Target(version="good"))
-    killed.record_when(lambda record: len(record.history) == 1)
-    write_record(killed.directory, Target(version="bad"))
-    record = killed.record_when(lambda record: len(record.history) == 2)
+def test_update_resumes_after_a_kill_at_any_point(crashing_updates: Updates) -> None:
+    write_record(crashing_updates.directory, Target(version="good"))
+    crashing_updates.record_when(lambda record: len(record.history) == 1)
+    write_record(crashing_updates.directory, Target(version="bad"))
+    record = crashing_updates.record_when(lambda record: len(record.history) == 2)
     assert [update.state for update in record.history] == [UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED]
     assert record.measured is not None
     assert record.measured.version == "good"
-    assert not (killed.directory / "files" / "clash").exists(), "an updater went on alone"
-    assert killed.starts == 1 + 2 * len(("stage", "apply", "commit", "rollback"))
+    assert not (crashing_updates.directory / "files" / "clash").exists(), "an updater went on alone"
+    assert crashing_updates.starts == 1 + 2 * len(("stage", "apply", "commit", "rollback"))
 
 
-def test_process_exits_with_its_parent_agent(killed: Updates) -> None:
-    killed.record_when(lambda record: record.measured is not None)
-    assert killed.process.stdin is not None
-    killed.process.stdin.close()
-    assert killed.process.wait(DEADLINE_S) == 0
+def test_process_exits_with_its_parent_agent(crashing_updates: Updates) -> None:
+    crashing_updates.record_when(lambda record: record.measured is not None)
+    assert crashing_updates.process.stdin is not None
+    crashing_updates.process.stdin.close()
+    assert crashing_updates.process.wait(DEADLINE_S) == 0

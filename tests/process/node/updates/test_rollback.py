@@ -14,7 +14,7 @@ from tests.unit.node.updates.soaking_node import GROUP, SOAK_S, Node
 
 
 @pytest.fixture
-def soaking(tmp_path: Path) -> Node:
+def soaking_node(tmp_path: Path) -> Node:
     node = Node(tmp_path)
     node.want(replace(node.release("2"), config='{"port":2}'))
     node.reach(UpdateState.SOAKING)
@@ -22,72 +22,72 @@ def soaking(tmp_path: Path) -> Node:
     return node
 
 
-def test_soak_survives_restarts_clock_changes_and_loss_of_its_target(soaking: Node) -> None:
-    soaking.want(Target())
-    soaking.run_for(SOAK_S / 2 + 1)
-    soaking.ahead_s += 86_400
-    soaking.start()
-    soaking.run_for(SOAK_S / 4)
-    assert soaking.states() == [UpdateState.SOAKING]
-    soaking.ahead_s -= 2 * 86_400
-    soaking.reach(UpdateState.SUCCEEDED, within_s=SOAK_S / 2)
-    soaking.want(Target(version="1"))
-    soaking.reach(UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
-    assert soaking.restarts == ["app 2", "app 1"], "an undo needs no content"
+def test_soak_survives_restarts_clock_changes_and_loss_of_its_target(soaking_node: Node) -> None:
+    soaking_node.want(Target())
+    soaking_node.run_for(SOAK_S / 2 + 1)
+    soaking_node.ahead_s += 86_400
+    soaking_node.start()
+    soaking_node.run_for(SOAK_S / 4)
+    assert soaking_node.states() == [UpdateState.SOAKING]
+    soaking_node.ahead_s -= 2 * 86_400
+    soaking_node.reach(UpdateState.SUCCEEDED, within_s=SOAK_S / 2)
+    soaking_node.want(Target(version="1"))
+    soaking_node.reach(UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
+    assert soaking_node.restarts == ["app 2", "app 1"], "an undo needs no content"
 
 
-def test_failure_triggers_rollback_but_one_failed_inspection_or_a_reboot_does_not(soaking: Node) -> None:
+def test_failure_triggers_rollback_but_one_failed_inspection_or_a_reboot_does_not(soaking_node: Node) -> None:
     for is_reboot in (False, True):
-        bad = soaking.kill()
+        bad = soaking_node.kill()
         if is_reboot:
-            soaking.start()
-            soaking.run_for(7)
-        soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
+            soaking_node.start()
+            soaking_node.run_for(7)
+        soaking_node.run_until(lambda: getattr(soaking_node.record().measured, "reason", "") == "dead")
         bad.unlink()
-        soaking.run_for(6)
-        assert soaking.states() == [UpdateState.SOAKING]
-    soaking.kill()
-    soaking.reach(UpdateState.ROLLED_BACK, within_s=10)
-    assert (soaking.reason(), soaking.restarts) == ("health check failed: dead", ["app 2", "app 1"])
-    assert not (soaking.path / "app/config.json").exists(), "there was none before"
+        soaking_node.run_for(6)
+        assert soaking_node.states() == [UpdateState.SOAKING]
+    soaking_node.kill()
+    soaking_node.reach(UpdateState.ROLLED_BACK, within_s=10)
+    assert (soaking_node.reason(), soaking_node.restarts) == ("health check failed: dead", ["app 2", "app 1"])
+    assert not (soaking_node.path / "app/config.json").exists(), "there was none before"
 
 
-def test_crash_looping_component_is_rolled_back(soaking: Node) -> None:
+def test_crash_looping_component_is_rolled_back(soaking_node: Node) -> None:
     for _ in range(4):
-        bad = soaking.kill()
-        soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
+        bad = soaking_node.kill()
+        soaking_node.run_until(lambda: getattr(soaking_node.record().measured, "reason", "") == "dead")
         bad.unlink()
-        soaking.run_for(2)
-    soaking.reach(UpdateState.ROLLED_BACK, within_s=3)
+        soaking_node.run_for(2)
+    soaking_node.reach(UpdateState.ROLLED_BACK, within_s=3)
 
 
-def test_other_changes_neither_wait_for_a_soak_nor_lose_its_rollback_target(soaking: Node) -> None:
-    soaking.want(Target(command=f"{RESTART_PREFIX}1"))
-    soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, within_s=4)
-    soaking.want(Target(config='{"port":3}', command="2"))
-    soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED, within_s=4)
-    soaking.want(replace(soaking.release("3", "bad"), attempt="b"))
-    soaking.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
-    soaking.kill()
-    soaking.run_until(lambda: "app 1" in soaking.restarts)
-    assert soaking.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]
+def test_other_changes_neither_wait_for_a_soak_nor_lose_its_rollback_target(soaking_node: Node) -> None:
+    soaking_node.want(Target(command=f"{RESTART_PREFIX}1"))
+    soaking_node.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, within_s=4)
+    soaking_node.want(Target(config='{"port":3}', command="2"))
+    soaking_node.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED, within_s=4)
+    soaking_node.want(replace(soaking_node.release("3", "bad"), attempt="b"))
+    soaking_node.reach(UpdateState.SOAKING, UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED, UpdateState.SUCCEEDED)
+    soaking_node.kill()
+    soaking_node.run_until(lambda: "app 1" in soaking_node.restarts)
+    assert soaking_node.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]
 
 
-def test_undo_stops_a_soak_without_marking_it_successful(soaking: Node) -> None:
-    soaking.want(Target(version="1"))
-    soaking.reach(UpdateState.SUCCEEDED, UpdateState.UNDONE, within_s=4)
-    assert soaking.restarts == ["app 2", "app 1"]
+def test_undo_stops_a_soak_without_marking_it_successful(soaking_node: Node) -> None:
+    soaking_node.want(Target(version="1"))
+    soaking_node.reach(UpdateState.SUCCEEDED, UpdateState.UNDONE, within_s=4)
+    assert soaking_node.restarts == ["app 2", "app 1"]
 
 
-def test_new_revision_with_the_same_release_retains_the_rollback_target(soaking: Node) -> None:
-    target = replace(soaking.release("2"), config='{"port":3}', attempt="b")
-    soaking.want(target)
-    soaking.reach(UpdateState.SOAKING, UpdateState.UNDONE, within_s=4)
-    soaking.want(replace(target, attempt="c"))
-    soaking.run_for(1)
-    soaking.kill()
-    soaking.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
-    assert (soaking.record().history[0].target.attempt, soaking.restarts[-1]) == ("c", "app 1")
+def test_new_revision_with_the_same_release_retains_the_rollback_target(soaking_node: Node) -> None:
+    target = replace(soaking_node.release("2"), config='{"port":3}', attempt="b")
+    soaking_node.want(target)
+    soaking_node.reach(UpdateState.SOAKING, UpdateState.UNDONE, within_s=4)
+    soaking_node.want(replace(target, attempt="c"))
+    soaking_node.run_for(1)
+    soaking_node.kill()
+    soaking_node.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
+    assert (soaking_node.record().history[0].target.attempt, soaking_node.restarts[-1]) == ("c", "app 1")
 
 
 def test_failed_update_is_retried_only_on_request(tmp_path: Path) -> None:

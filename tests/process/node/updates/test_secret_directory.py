@@ -28,10 +28,10 @@ from souverix.tpm.keys import NodeKeys, TpmKey
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, compute_secret_id, encrypt_secret
-from tests.process.secret_search import files_with
-from tests.unit.node.made_up import NODE, configuring, database
+from tests.process.secret_search import files_leaking
+from tests.unit.node.made_up import NODE, config_only_spec, open_database
 from tests.unit.node.updates.soaking_node import SOAK_S
-from tests.unit.node.updates.templated_node import Host, config
+from tests.unit.node.updates.templated_node import Host, config_json
 from tools.lab.swtpm import Swtpm
 
 SECRET = "open-sesame-now"
@@ -43,7 +43,7 @@ class Box(Host):
         self.secrets_directory, self.swtpm = str(tmpfs / "run"), swtpm
         super().__init__(path)
         self.tpm_keys = NodeKeys.create(swtpm.tpm)
-        AgentIdentity(kept := database(path), NODE)
+        AgentIdentity(kept := open_database(path), NODE)
         self.store = ConfigurationStore(path / "config", kept, NODE)
 
     def agent(self) -> ReceivedSecrets:
@@ -52,7 +52,7 @@ class Box(Host):
 
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
-        agent, request = self.agent(), configuring(json.loads(declared))
+        agent, request = self.agent(), config_only_spec(json.loads(declared))
         request.secrets[compute_secret_id(OF_DOMAIN)] = self.encrypted(value)
         asyncio.run(agent.receive(request))
         return agent.find_missing_reason(declared)
@@ -61,7 +61,7 @@ class Box(Host):
         return encrypt_secret(value, self.tpm_keys.secrets.public_key(), ("port",))
 
     def sent(self, value: str) -> str:
-        declared = config(port=self.encrypted(value))
+        declared = config_json(port=self.encrypted(value))
         assert not self.send(declared)
         return declared
 
@@ -92,7 +92,7 @@ def test_soak_waits_for_the_tpm_after_boot_and_retains_its_rollback_target(box: 
     box.want(replace(box.packed("3"), config=box.sent(f"{SECRET}2"), attempt="a", soak_s=SOAK_S))
     states = [UpdateState.SOAKING, UpdateState.FAILED, UpdateState.SUCCEEDED]
     box.reach(*states)
-    assert not files_with(box.path, SECRET)
+    assert not files_leaking(box.path, SECRET)
     before, restarts = box.measured, len(box.restarts)
 
     box.swtpm.stop()
@@ -112,17 +112,17 @@ def test_soak_waits_for_the_tpm_after_boot_and_retains_its_rollback_target(box: 
     box.kill()
     box.reach(UpdateState.ROLLED_BACK, *states[1:], within_s=90)
     assert box.files() == {"app.conf": f"port {SECRET}1\n"}
-    assert not files_with(box.path, SECRET)
+    assert not files_leaking(box.path, SECRET)
 
-    box.update(Target(config=config(port=3)))
-    assert not files_with(Path(box.secrets_directory), SECRET)
+    box.update(Target(config=config_json(port=3)))
+    assert not files_leaking(Path(box.secrets_directory), SECRET)
 
 
 def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(box: Box) -> None:
-    declared = config(port=box.secret(SECRET))
+    declared = config_json(port=box.secret(SECRET))
     box.update(box.packed("2"), config=declared)
     stored = box.store.apply("default", json.loads(declared), 1)
-    before, copies = box.measured, files_with(box.path, SECRET)
+    before, copies = box.measured, files_leaking(box.path, SECRET)
     assert len(copies) == 5
     blocks = [(box.path / each).open("rb") for each in (*copies, KEY_FILE)]
 
@@ -131,7 +131,7 @@ def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(bo
     for each in blocks:
         with each:
             assert set(each.read()) == {0}, each.name
-    assert not files_with(box.path, SECRET)
+    assert not files_leaking(box.path, SECRET)
     assert (box.measured, len(box.restarts)) == (before, 1)
 
     box.boot()
@@ -142,7 +142,7 @@ def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(bo
 
 
 def test_tpm_clear_redelivers_domain_secrets_but_loses_node_secrets(box: Box) -> None:
-    own, shared = box.sent(SECRET), config(port=OF_DOMAIN)
+    own, shared = box.sent(SECRET), config_json(port=OF_DOMAIN)
     box.store.apply("default", json.loads(own), 1)
     assert not box.send(shared, SECRET)
     box.update(box.packed("2"), config=shared)
@@ -165,7 +165,7 @@ def test_tpm_clear_redelivers_domain_secrets_but_loses_node_secrets(box: Box) ->
 
 
 def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
-    known, new = box.sent(SECRET), config(port=box.encrypted("new"))
+    known, new = box.sent(SECRET), config_json(port=box.encrypted("new"))
     box.swtpm.stop()
     assert not box.send(known)
     assert "waiting for the TPM" in box.send(new)
@@ -174,18 +174,18 @@ def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
 
 
 def test_secrets_are_not_written_to_a_shared_or_non_tmpfs_directory(box: Box) -> None:
-    earlier, shared = config(port=box.secret(SECRET)), Path(box.secrets_directory)
+    earlier, shared = config_json(port=box.secret(SECRET)), Path(box.secrets_directory)
     shared.mkdir()
     shared.chmod(0o777)
     for path, why in (("/proc/secrets", "not on tmpfs"), (shared, "writable by other users")):
         box.secrets_directory = str(path)
-        assert why in box.send(config(port=box.encrypted("new")))
+        assert why in box.send(config_json(port=box.encrypted("new")))
     assert SECRET in box.store.secrets.decrypt_config(earlier)
 
 
 @pytest.mark.parametrize("boots", [False, True])
 def test_temporary_switch_to_file_keys_loses_no_secrets(box: Box, *, boots: bool) -> None:
-    earlier, secrets = config(port=box.secret(SECRET)), box.store.secrets
+    earlier, secrets = config_json(port=box.secret(SECRET)), box.store.secrets
     box.update(box.packed("2"), config=earlier)
     assert not box.send(earlier)
     box.run_for(31)
@@ -195,7 +195,7 @@ def test_temporary_switch_to_file_keys_loses_no_secrets(box: Box, *, boots: bool
             box.boot()
         asyncio.run(box.agent().restore())
         box.run_for(31)
-        meanwhile = config(port=box.secret("meanwhile"))
+        meanwhile = config_json(port=box.secret("meanwhile"))
         box.store.apply("default", json.loads(meanwhile), 1)
         assert boots or secrets.mask(SECRET) == "[secret]"
 
@@ -203,8 +203,8 @@ def test_temporary_switch_to_file_keys_loses_no_secrets(box: Box, *, boots: bool
     box.run_until(lambda: box.files() == {"app.conf": f"port {SECRET}\n"}, 90)
     assert "meanwhile" in secrets.decrypt_config(meanwhile)
     assert not (box.path / KEY_FILE).exists()
-    assert not files_with(box.path, SECRET)
-    assert not files_with(box.path, "meanwhile")
+    assert not files_leaking(box.path, SECRET)
+    assert not files_leaking(box.path, "meanwhile")
 
 
 def test_tmpfs_files_planted_by_other_users_are_ignored(box: Box, tmp_path: Path) -> None:
@@ -215,7 +215,7 @@ def test_tmpfs_files_planted_by_other_users_are_ignored(box: Box, tmp_path: Path
     box.run_for(2)
     assert "writable by other users" in box.measured.reason
     WorkDirectory(tmp_path / "work/app", AgentFiles(box.path, "work", "app"), str(root)).erase()
-    assert files_with(theirs, SECRET)
+    assert files_leaking(theirs, SECRET)
 
     [keys] = theirs.glob("*/*.keys")
     keys.write_bytes(bytes(range(32)))
@@ -225,7 +225,7 @@ def test_tmpfs_files_planted_by_other_users_are_ignored(box: Box, tmp_path: Path
 
 def test_unresponsive_tpm_does_not_delay_agent_shutdown(box: Box) -> None:
     asked, answers, agent = threading.Event(), threading.Event(), box.agent()
-    request = configuring({"port": box.encrypted(SECRET)})
+    request = config_only_spec({"port": box.encrypted(SECRET)})
 
     def silent(*_: object) -> None:
         asked.set()
@@ -243,7 +243,7 @@ def test_unresponsive_tpm_does_not_delay_agent_shutdown(box: Box) -> None:
     with patch.object(TpmKey, "exchange", silent), patch(f"{ReceivedSecrets.__module__}.STOP_GRACE_S", 0):
         asyncio.run(run())
         answers.set()
-    assert not box.send(config(port=box.encrypted(SECRET)))
+    assert not box.send(config_json(port=box.encrypted(SECRET)))
 
 
 def test_a_file_that_cannot_be_copied_is_reported(box: Box) -> None:

@@ -11,7 +11,7 @@ import pytest
 from souverix.node.errors import UpdateFailed
 from souverix.node.work.supervision import supervise_updater
 from souverix.v1 import node_pb2
-from tests.unit.node.applying_node import Node, wanted
+from tests.unit.node.applying_node import Node, gateway_config
 from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, store_archive
 from tools.lab.waiting import until
 
@@ -28,7 +28,7 @@ async def test_command_completes_when_soak_starts_and_the_service_can_still_roll
             file.write(f"[components.{name}]\nupdater = 'files'\nhealthy_s = 0.1\n")
             file.write(f"inspect_interval_s = 0.5\n[components.{name}.environment]\n")
             file.writelines(f"{key} = {json.dumps(text)}\n" for key, text in variables.items())
-    request = wanted("2", store_archive(node.components.payload_directory("gateway"), "new"))
+    request = gateway_config("2", store_archive(node.components.payload_directory("gateway"), "new"))
     modem = request.components["modem"]
     modem.target_version = "2"
     modem.payload_digest = store_archive(node.components.payload_directory("modem"), "new")

@@ -34,11 +34,11 @@ from souverix.node.updates.work_directory import migrate_verification_state
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
 from tests.support.builders.images import Blobs
-from tests.support.builders.signers import Signer, pins, succession
+from tests.support.builders.signers import Signer, pins_text, succession
 from tools.lab.layers import layer
 
 OWNER, NEXT = Signer("owner"), Signer("next")
-PINS = pins(OWNER.pinned("app", signs_pins=True), require_statement=["app"])
+PINS = pins_text(OWNER.pinned("app", signs_pins=True), require_statement=["app"])
 
 #: It believes all that it is told, also without `stage`. A version that begins with "bad" does not come up.
 UPDATER = """\
@@ -263,7 +263,7 @@ def test_update_staged_before_signers_were_pinned_is_not_verified(node: Node) ->
 
 
 def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
-    node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(succession(pins_text(NEXT.pinned("app"), generation=2), [OWNER]))
     assert (node.run(), node.report.grade) == ("2", VerificationGrade.NONE)
     node.run(node.release("2", 2, NEXT))
     assert (node.report.grade, node.report.signer, node.read("calls")) == (VerificationGrade.STATEMENT, "next", "")
@@ -298,9 +298,9 @@ def test_service_inherits_the_counter_from_the_agent_process(node: Node) -> None
 
 def test_key_succession_stays_active_when_later_withheld(node: Node) -> None:
     assert node.run(node.release("3", 3, NEXT)) == "2"
-    node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(succession(pins_text(NEXT.pinned("app"), generation=2), [OWNER]))
     assert node.run() == "3"
-    node.offer(succession(pins(OWNER.pinned("app"), generation=2), [OWNER]))
+    node.offer(succession(pins_text(OWNER.pinned("app"), generation=2), [OWNER]))
     node.start()
     assert node.run(node.release("4", 4)) == "3"
     assert node.report.pins.generation == 2

@@ -15,7 +15,7 @@ from controller.rpc.blobs import BlobDownloads
 from controller.rpc.rules import approval_checks, freeze_checks, policy_checks
 from controller.rpc.rules.table import RULES, AdmissionRule
 from tests.release.fuzzing.isolation.guesses import FOREIGN_DIGESTS
-from tests.simulation.planted import planted
+from tests.simulation.planted import plant_bug
 
 
 class Fault(NamedTuple):
@@ -102,13 +102,13 @@ FAULTS = {
         [("change_tags", {**_OPERATOR, "node": "pinned", "tags": set()})],
     ),
     "clash-ends-link": Fault(
-        lambda: planted("clash-ends-link"),
+        lambda: plant_bug("clash-ends-link"),
         # The link ends again and again, so the wait for its session may be the first to fail.
         "a write over each link|the session of zone A",
         [("reuse_the_id_of_a_domain", {"domain": "staging", "parent": "zone-a"})],
     ),
     "epochs-across-chains": Fault(
-        lambda: planted("epochs-across-chains"),
+        lambda: plant_bug("epochs-across-chains"),
         "zone B has changed|GetNode",
         [("reuse_the_id_of_a_node", {"who": "operator", "node": "b1", "moves": True, "deletes": False})],
     ),

@@ -49,9 +49,9 @@ from tests.unit.controller.neighbours import (
     PINNED_VERSION,
     ROLES,
     SECRET_DOMAIN,
-    Answer,
-    neighbours_in,
+    CallOutcome,
     request_for,
+    run_neighbours,
 )
 
 pytestmark = pytest.mark.usefixtures("confinement")
@@ -116,7 +116,7 @@ class HostileZone(RuleBasedStateMachine):
         directory = Path(self._resources.enter_context(tempfile.TemporaryDirectory()))
         running = contextlib.AsyncExitStack()
         self._resources.callback(lambda: self._run(running.aclose()))
-        self._fleet = self._run(running.enter_async_context(neighbours_in(directory)))
+        self._fleet = self._run(running.enter_async_context(run_neighbours(directory)))
         #: The highest role that each may have in zone A.
         self._highest = {who: Role(role) for who, role in ROLES.items()}
         self._view_of_b: dict[str, Any] | None = None
@@ -310,10 +310,10 @@ class HostileZone(RuleBasedStateMachine):
 
     # Calls.
 
-    def _try(self, who: str, at: str, method: str, **fields: Any) -> Answer:
+    def _try(self, who: str, at: str, method: str, **fields: Any) -> CallOutcome:
         return self._send(who, at, method, request_for(method, fields))
 
-    def _send(self, who: str, at: str, method: str, request: Any) -> Answer:
+    def _send(self, who: str, at: str, method: str, request: Any) -> CallOutcome:
         answer = self._run(self._fleet.call(who, at, method, request))
         told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
         if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
@@ -348,7 +348,7 @@ class HostileZone(RuleBasedStateMachine):
                         names.append(each.name)
 
 
-def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
+def _tokens(answer: CallOutcome) -> Iterator[tuple[str, str]]:
     """Yields the tokens in an answer, each with the field of the request that takes it."""
     for reply in answer.replies:
         for field in ("next_page_token", "resume_token"):
@@ -370,7 +370,7 @@ def test_hostile_zone_cannot_affect_other_domains() -> None:
         run_state_machine_as_test(HostileZone, settings=search)
 
 
-def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
+def run_steps(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
     zone = HostileZone()
     try:
         zone.begin(demand=demand)
@@ -383,19 +383,19 @@ def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
 @pytest.mark.parametrize("who", ROLES)
 def test_no_method_breaks_zone_isolation(who: str) -> None:
     calls = [{"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)]
-    play("nothing", [("call", each) for each in calls])
+    run_steps("nothing", [("call", each) for each in calls])
 
 
 def test_enforced_key_cannot_be_removed_by_a_rollout_null_or_mode() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2} for number, way in enumerate(OVERRIDING)
     ]
-    play("nothing", [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))])
+    run_steps("nothing", [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))])
 
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_injected_bug_is_detected(name: str) -> None:
     fault = FAULTS[name]
-    play(fault.demand, fault.steps)
+    run_steps(fault.demand, fault.steps)
     with fault.plant(), pytest.raises(AssertionError, match=fault.found):
-        play(fault.demand, fault.steps)
+        run_steps(fault.demand, fault.steps)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.small_disk import may_mount
+from tests.support.small_disk import can_mount
 from tests.unit.node.updaters.calling import UPDATERS
 
 
@@ -15,7 +15,7 @@ from tests.unit.node.updaters.calling import UPDATERS
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory that a module's machine shares with this one. The updaters are in `updaters` there."""
     directory = tmp_path_factory.mktemp("shared")
-    if not may_mount(directory):
+    if not can_mount(directory):
         pytest.skip("needs the permission to mount")
     shutil.copytree(UPDATERS, directory / "updaters")
     return directory

@@ -89,7 +89,7 @@ def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater
     return made
 
 
-def running(place: Path) -> str:
+def read_running_marker(place: Path) -> str:
     return place.joinpath("running").read_text()
 
 
@@ -191,12 +191,12 @@ def test_staging_requires_a_rollback_target(preinstalled: Updater, machine: Mach
 
 
 def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None:
-    assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+    assert read_running_marker(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
     new = package(place, "2.0")  # older than 1:1.0 for Debian
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1:1.0~rc1"
     updater.do("apply", target=new)
-    assert running(place) == '2.0{"version": "2.0"}'
+    assert read_running_marker(place) == '2.0{"version": "2.0"}'
     assert updater.inspect() == {
         "version": "2.0",
         "digest": new.digest,
@@ -205,7 +205,7 @@ def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None
     }
     updater.do("rollback", target=Target(old.version, config=old.config))
     assert updater.measure().digest == old.digest
-    assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+    assert read_running_marker(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
 def test_half_configured_package_fails_and_can_be_rolled_back(updater: Updater, place: Path, old: Target) -> None:

@@ -75,7 +75,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 
 @dataclass
-class Shop:
+class ShopProject:
     """A web server with a volume, and a second container that can ask it."""
 
     shared: Path
@@ -125,7 +125,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(machine: Machine, shared: Path) -> Shop:
+def shop(machine: Machine, shared: Path) -> ShopProject:
     name = f"shop{secrets.token_hex(3)}"
     shared.joinpath(name, "shop/config").mkdir(parents=True)
     environment = {
@@ -134,10 +134,10 @@ def shop(machine: Machine, shared: Path) -> Shop:
         "DOCKER_HOST": f"unix://{shared}/sock",
         "PATH": f"{shared}:{os.environ['PATH']}",
     }
-    return Shop(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
+    return ShopProject(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
 
 
-def test_killed_update_is_completed_and_can_be_rolled_back(shop: Shop, start_process: ProcessStarter) -> None:
+def test_killed_update_is_completed_and_can_be_rolled_back(shop: ShopProject, start_process: ProcessStarter) -> None:
     old = shop.release("1")
     after_job = {"job": {"condition": "service_completed_successfully"}}
     job = shop.service("2", "true")
@@ -170,7 +170,7 @@ def test_killed_update_is_completed_and_can_be_rolled_back(shop: Shop, start_pro
     assert shop.state == (old.digest, "ok", "")
 
 
-def test_failed_health_check_and_crash_are_detected(shop: Shop) -> None:
+def test_failed_health_check_and_crash_are_detected(shop: ShopProject) -> None:
     check = {"test": ["CMD-SHELL", "test ! -e /ill"], "retries": 1, "interval": "1s"}
     crashes_once = "[ -e /again ] && sleep 9999; touch /again; false"
     client = shop.service("1", crashes_once, restart="always")
@@ -193,7 +193,9 @@ def test_failed_health_check_and_crash_are_detected(shop: Shop) -> None:
         ({"extends": {"file": "${DIRECTORY}/config.json", "service": "x"}}, "not-in-the-release"),
     ],
 )
-def test_references_to_content_outside_the_release_are_rejected(shop: Shop, service: object, reason: str) -> None:
+def test_references_to_content_outside_the_release_are_rejected(
+    shop: ShopProject, service: object, reason: str
+) -> None:
     config = Path(shop.updater.environment["DIRECTORY"], "config.json")
     config.write_text(json.dumps({"services": {"x": shop.service("1")}}))
     code, output = shop.updater.call("stage", shop.release("1", more=service))
@@ -201,7 +203,7 @@ def test_references_to_content_outside_the_release_are_rejected(shop: Shop, serv
 
 
 def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it_is_purged(
-    shop: Shop, start_process: ProcessStarter
+    shop: ShopProject, start_process: ProcessStarter
 ) -> None:
     application, release = Application(start_process, shop.updater), shop.release("1")
     done = (UpdateState.SUCCEEDED, "")
@@ -220,14 +222,14 @@ def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it
     assert "of-another" in shop.podman("volume", "ls")
 
 
-def test_containers_cannot_store_data_in_the_release_directory(shop: Shop) -> None:
+def test_containers_cannot_store_data_in_the_release_directory(shop: ShopProject) -> None:
     for volume, expected in (("./db:/db", REFUSED), (".:/db", REFUSED), ("./images:/db:ro", DONE)):
         release = shop.release("1", more=shop.service("1", volumes=[volume]))
         code, output = shop.updater.call("stage", release)
         assert (code, "has a writable mount inside the release" in output) == (expected, expected == REFUSED)
 
 
-def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop) -> None:
+def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: ShopProject) -> None:
     secret = shop.updater.own_directory / "secret"
     secret.joinpath("config").mkdir(parents=True)
     for name in ("config/page", "config.json"):
@@ -241,7 +243,7 @@ def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop)
     shop.updater.do("remove")
 
 
-def test_unless_stopped_service_starts_at_boot(shop: Shop, machine: Machine) -> None:
+def test_unless_stopped_service_starts_at_boot(shop: ShopProject, machine: Machine) -> None:
     """In Debian's podman 4.3.1, podman-restart.service only starts containers with `restart-policy=always`."""
     release = shop.release(
         "1", web=shop.service("1", restart="unless-stopped"), client=shop.service("1", restart="always")
@@ -257,7 +259,7 @@ def test_unless_stopped_service_starts_at_boot(shop: Shop, machine: Machine) -> 
     shop.updater.do("remove")
 
 
-def test_logs_include_named_containers_even_after_a_rollback(shop: Shop, machine: Machine) -> None:
+def test_logs_include_named_containers_even_after_a_rollback(shop: ShopProject, machine: Machine) -> None:
     """Podman 4.3.1 writes a container's name to the journal, but not its labels."""
     journal = {"driver": "journald"}
     old = shop.release("1", web=shop.service("1", "echo from web; sleep 9999", logging=journal))
@@ -281,7 +283,7 @@ def test_logs_include_named_containers_even_after_a_rollback(shop: Shop, machine
     shop.updater.do("remove")
 
 
-def test_compose_and_systemd_read_quoted_values_unchanged(shop: Shop, machine: Machine) -> None:
+def test_compose_and_systemd_read_quoted_values_unchanged(shop: ShopProject, machine: Machine) -> None:
     """Docker Compose 5.5.1 expands variables within double quotes in an `env_file`. systemd 252 does not."""
     values = {f"V{index}": text for index, text in enumerate(AWKWARD_STRINGS)}
     template = "{% for name in values %}{{ name }}={{ values[name] | env_quote }}\n{% endfor %}"

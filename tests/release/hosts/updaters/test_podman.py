@@ -203,7 +203,7 @@ def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Pat
     assert updater.inspect()["health"] == "ok"
 
 
-def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
+def pack_image(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
     """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
     blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
     layers = shell_layer(machine), layer({"version": version.encode()})
@@ -221,7 +221,7 @@ def test_image_is_identified_by_its_config_digest_and_not_by_tag(
     updater: Updater, machine: Machine, place: Path
 ) -> None:
     for version, types in (("2.0", OCI_TYPES), ("3.0", DOCKER_TYPES)):
-        new = packed(machine, place, version, types)
+        new = pack_image(machine, place, version, types)
         updater.do("stage", target=new)
         machine.run("podman", "tag", image_of(machine, place), f"{IMAGE}:{version}")
         updater.do("apply", "commit", target=new)

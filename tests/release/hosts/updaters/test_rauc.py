@@ -145,7 +145,7 @@ def updater(device: Device, shared: Path) -> Updater:
     return made
 
 
-def running(device: Device, version: str) -> dict[str, str]:
+def expected_inspection(device: Device, version: str) -> dict[str, str]:
     """What `inspect` prints if the device runs the bundle of a version."""
     digest = Target(version, device.place / f"{version}.raucb").digest
     return {"version": version, "digest": digest, "health": "ok"}
@@ -155,25 +155,25 @@ def test_update_and_rollback(updater: Updater, device: Device) -> None:
     new = device.bundle("2.0")
     updater.do("stage", target=new)
     device.restart()  # the power fails
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
     device.place.joinpath("restart").unlink()
     assert updater.call("apply", new)[0] == NOT_NOW
     assert device.place.joinpath("restart").exists()
     device.restart()
     updater.do("apply", target=new)
-    assert updater.inspect() == running(device, "2.0")
+    assert updater.inspect() == expected_inspection(device, "2.0")
 
     assert updater.call("rollback", Target("1.0"))[0] == NOT_NOW
     device.restart()
     updater.do("rollback", "commit", target=Target("1.0"))
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
 
 def test_different_bundle_with_the_same_version_is_installed(updater: Updater, device: Device) -> None:
     other = device.bundle("1.0", "other")
     updater.do("stage", target=other)
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
     assert updater.call("apply", other)[0] == NOT_NOW
     device.restart()
     updater.do("apply", target=other)
@@ -190,7 +190,7 @@ def test_different_bundle_with_the_same_version_is_installed(updater: Updater, d
     updater.do("stage", target=old)
     device.machine.run("rauc", "status", "mark-active", "other")
     device.restart()
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
 
 def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device) -> None:
@@ -202,7 +202,7 @@ def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device
     assert code == REFUSED
     assert output == "the machine rebooted, but is not running this version\n"
     updater.do("rollback", target=Target("1.0"))
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
     # The soak of 1.0 fails now. Its rollback target was in the slot that has the bad version.
     primary = device.place.joinpath("primary").read_text()

@@ -11,11 +11,11 @@ from souverix.cli.images.credentials import RegistryCredentials
 ALICE = RegistryCredentials("alice", "secret")
 
 
-def entry(login: RegistryCredentials) -> dict[str, str]:
+def auth_entry(login: RegistryCredentials) -> dict[str, str]:
     return {"auth": login.basic_auth_header.removeprefix("Basic ")}
 
 
-def written(path: Path, document: Any) -> Path:
+def write_auth_file(path: Path, document: Any) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(document))
     return path

@@ -14,7 +14,7 @@ from souverix.cli.images.repository import Repository
 from tests.support.builders.images import Blobs
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int = 200
     body: bytes | Iterable[bytes] = b""
     headers: Mapping[str, str] = {}
@@ -33,7 +33,7 @@ class ScriptedRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.blobs = Blobs()
-        self.answers: dict[str, Answer | Callable[[Request], Answer]] = {}
+        self.answers: dict[str, HttpResponse | Callable[[Request], HttpResponse]] = {}
         self.requests: list[Request] = []
         self.opened: list[Repository] = []
 
@@ -45,15 +45,15 @@ class ScriptedRegistry(ThreadingHTTPServer):
 
     def tag(self, name: str, digest: str) -> None:
         """Lets a tag name a manifest."""
-        self.answers[f"/v2/app/manifests/{name}"] = Answer(body=self.blobs[digest])
+        self.answers[f"/v2/app/manifests/{name}"] = HttpResponse(body=self.blobs[digest])
 
-    def answer(self, request: Request) -> Answer:
+    def answer(self, request: Request) -> HttpResponse:
         path = urlsplit(request.target).path
         self.requests.append(request)
         if answer := self.answers.get(path):
             return answer(request) if callable(answer) else answer
         data = None if "/referrers/" in path else self.blobs.get(path.rpartition("/")[2])
-        return Answer(404) if data is None else Answer(body=data)
+        return HttpResponse(404) if data is None else HttpResponse(body=data)
 
 
 @contextlib.contextmanager

@@ -9,7 +9,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from souverix.formats import oci
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from tests.support.builders.images import Blobs, Descriptor
-from tests.unit.controller.features.supply.signers import bundled, enveloped, statement
+from tests.unit.controller.features.supply.signers import in_toto_statement, signed_envelope, sigstore_bundle
 
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 
@@ -20,5 +20,5 @@ def artifact(blobs: Blobs, *layers: Descriptor, **more: Any) -> Descriptor:
 
 
 def signature_of(digest: str) -> bytes:
-    claim = statement(COSIGN_TYPE, {}, digest.partition(":")[2])
-    return bundled(enveloped(CryptoSigner.generate_ed25519(), claim)).document
+    claim = in_toto_statement(COSIGN_TYPE, {}, digest.partition(":")[2])
+    return sigstore_bundle(signed_envelope(CryptoSigner.generate_ed25519(), claim)).document

@@ -15,10 +15,10 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
-class SecuredCall:
+class TlsCallContext:
     """What a gRPC context says of a TLS connection."""
 
     def __init__(self, shown: Credentials | None) -> None:
@@ -47,7 +47,7 @@ class Region:
         self.tree = tree
         self.now = tree.made_at
         self.root = root_controller()
-        self.controller = controller_below(self.root, "region-a-control", "region-a")
+        self.controller = child_controller(self.root, "region-a-control", "region-a")
         self.held = ReloadedCredentials(tree.controller("region-a"))
         self.authenticator = CertificateAuthenticator(self.held, self.controller.state, lambda: self.now)
 
@@ -63,11 +63,11 @@ class Region:
 
     def refusal(self, shown: Credentials | None) -> str:
         with pytest.raises(ClientRejected) as refused:
-            self.authenticator.authenticate(SecuredCall(shown))
+            self.authenticator.authenticate(TlsCallContext(shown))
         return refused.value.reason
 
 
-def leaf(
+def issue_leaf(
     region: Region,
     domain: str,
     kind: Kind = Kind.USER,

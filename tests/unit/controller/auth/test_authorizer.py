@@ -100,7 +100,7 @@ def fill(request: Any, rule: AccessRule, domain: str) -> None:
             pass
 
 
-def allowed(authorizer: Authorizer, method: str, request: Any, caller: Caller) -> bool:
+def is_allowed(authorizer: Authorizer, method: str, request: Any, caller: Caller) -> bool:
     try:
         authorizer.authorize(method, request, caller)
     except AccessDenied:
@@ -129,7 +129,7 @@ def test_every_method_allows_only_the_required_roles(federation: Federation, rol
         anywhere = role is Role.FLEET_ADMIN or rule.role is Role.ANYBODY
         within = rule.scope is not ScopeRule.OWN or anywhere
 
-        got = allowed(federation.authorizer, method, request_of(method, ZONE), alice())
+        got = is_allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
         assert got == (enough and within), method
 
@@ -139,7 +139,7 @@ def test_auditor_can_call_no_write_except_certificate_renewal(federation: Federa
     allowed_writes = {
         method.rpartition("/")[2]
         for method in METHODS.keys() - READ_METHODS
-        if allowed(federation.authorizer, method, request_of(method, ZONE), alice(ROOT))
+        if is_allowed(federation.authorizer, method, request_of(method, ZONE), alice(ROOT))
     }
     # GetTrustBundle is open to all callers, which use it to refresh their own certificate chain.
     assert allowed_writes == {"RenewUserCertificate", "GetTrustBundle"}
@@ -149,18 +149,18 @@ def test_role_in_another_domain_grants_no_access(federation: Federation) -> None
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
         if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME):
-            assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice()), method
+            assert not is_allowed(federation.authorizer, method, request_of(method, ZONE), alice()), method
 
 
 def test_method_without_access_rule_is_denied_to_everyone(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
-    assert not allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
+    assert not is_allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
 
 
 def test_configured_admin_can_call_all_methods_except_node_access(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
     assert all(
-        allowed(federation.authorizer, method, request_of(method, ZONE), configured)
+        is_allowed(federation.authorizer, method, request_of(method, ZONE), configured)
         != (METHODS[method].role in STANDING_ALONE)
         for method in FOR_USERS
     )
@@ -184,7 +184,7 @@ def test_denial_reports_role_scope_and_remedy(federation: Federation) -> None:
 def test_deleted_binding_grants_no_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION, exists=False)
     method = "/souverix.v1.NodeService/UpdateNode"
-    assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice())
+    assert not is_allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
 
 LIST = "/souverix.v1.PolicyService/ListPolicies"
@@ -224,29 +224,29 @@ def test_certificate_limits_the_scope_of_role_bindings(federation: Federation) -
     method = "/souverix.v1.PolicyService/CreatePolicy"
     for domain, good in ((ZONE, True), (REGION, False), (OTHER, False), (ROOT, False)):
         request = request_of(method, domain)
-        assert allowed(federation.authorizer, method, request, alice(issued_by=ZONE)) == good
+        assert is_allowed(federation.authorizer, method, request, alice(issued_by=ZONE)) == good
 
 
 def test_sibling_ca_cannot_issue_identities_with_local_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
-    assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice(issued_by=OTHER))
+    assert not is_allowed(federation.authorizer, method, request_of(method, ZONE), alice(issued_by=OTHER))
 
 
 def test_forwarder_is_trusted_only_within_its_subtree(federation: Federation) -> None:
     federation.bind("user:alice", Role.FLEET_ADMIN, ROOT)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     by_zone = alice(issued_by=ROOT, via=("edge-a1-control",))
-    assert allowed(federation.authorizer, method, request_of(method, ZONE), by_zone)
-    assert not allowed(federation.authorizer, method, request_of(method, REGION), by_zone)
+    assert is_allowed(federation.authorizer, method, request_of(method, ZONE), by_zone)
+    assert not is_allowed(federation.authorizer, method, request_of(method, REGION), by_zone)
     by_nobody = alice(via=("stranger",))
-    assert not allowed(federation.authorizer, method, request_of(method, ZONE), by_nobody)
+    assert not is_allowed(federation.authorizer, method, request_of(method, ZONE), by_nobody)
 
 
 @pytest.mark.parametrize("kind", ["user", "controller", "node", "relay"])
 def test_machine_streams_require_the_matching_certificate_kind(federation: Federation, kind: str) -> None:
     caller = Caller(f"{kind}:x", "test", None, (), ROOT)
-    admitted = {m for m in FOR_MACHINES if allowed(federation.authorizer, m, None, caller)}
+    admitted = {m for m in FOR_MACHINES if is_allowed(federation.authorizer, m, None, caller)}
     assert admitted == {method for method in FOR_MACHINES if kind in METHODS[method].machines}
 
 
@@ -269,7 +269,7 @@ def test_handler_can_require_a_higher_role_than_its_method(federation: Federatio
 
 def test_everything_is_allowed_when_rbac_is_disabled(federation: Federation) -> None:
     authorizer = Authorizer(federation.root.state, ROOT)
-    assert all(allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS)
+    assert all(is_allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS)
 
 
 @pytest.mark.parametrize("principal", ["relay:r1", "node:n1", "controller:c1"])

@@ -19,9 +19,9 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import authority_pb2
-from tests.support.builders.certificates import CertificateTree, authority_below
-from tests.support.fakes.federation_fixture import controller_below
-from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
+from tests.support.builders.certificates import CertificateTree, create_child_ca
+from tests.support.fakes.federation_fixture import child_controller
+from tests.unit.controller.auth.secured_calls import Region, TlsCallContext, issue_leaf
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def region(certificate_tree: CertificateTree) -> Region:
 
 def test_clients_of_local_and_ancestor_domains_are_authenticated(region: Region) -> None:
     for domain in ("region-a", "global"):
-        client = region.authenticator.authenticate(SecuredCall(leaf(region, domain)))
+        client = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, domain)))
         assert (client.identity.domain, client.identity.principal) == (domain, "user:alice")
 
 
@@ -39,8 +39,8 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
     """By what is stated above: before the own chain is another, and after it, until they are left out."""
     tree, now = region.tree, region.now
     old = {domain: tree.authorities[domain] for domain in ("global", "region-a")}
-    new = {"global": authority_below(tree.root, "global", now)}
-    new["region-a"] = authority_below(new["global"], "region-a", now)
+    new = {"global": create_child_ca(tree.root, "global", now)}
+    new["region-a"] = create_child_ca(new["global"], "region-a", now)
 
     def known() -> list[bool]:
         """Of the domains and of the old and the new authority of each, who is taken."""
@@ -49,7 +49,7 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
             for authority in (old[domain], new[domain]):
                 shown = tree.leaf(domain, Kind.USER, "alice", authority=authority).read()
                 try:
-                    found.append(bool(region.authenticator.authenticate(SecuredCall(shown))))
+                    found.append(bool(region.authenticator.authenticate(TlsCallContext(shown))))
                 except ClientRejected as refusal:
                     found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
@@ -80,25 +80,25 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
 
 def test_child_domain_clients_are_authenticated_once_their_ca_is_published(region: Region) -> None:
     zone = region.tree.authorities["edge-zone-a1"]
-    node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
+    node = issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
-    controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
+    child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", zone.certificate)
-    assert region.authenticator.authenticate(SecuredCall(node)).identity.name == "n1"
+    assert region.authenticator.authenticate(TlsCallContext(node)).identity.name == "n1"
     region.state_authority("edge-zone-a1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_certificates_of_a_retired_domain_are_rejected(region: Region) -> None:
-    controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
+    child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
-    node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
-    assert region.authenticator.authenticate(SecuredCall(node))
+    node = issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")
+    assert region.authenticator.authenticate(TlsCallContext(node))
     retirement = authority_pb2.Retirement(domain="edge-zone-a1")
     key = retirement_key(retirement.domain)
     region.controller.submit(lambda proposal: proposal.write(*key, retirement, principal="user:a"))
     assert region.refusal(node) == "DOMAIN_RETIRED"
-    namesake = authority_below(region.tree.authorities["region-a"], "edge-zone-a1", region.now)
+    namesake = create_child_ca(region.tree.authorities["region-a"], "edge-zone-a1", region.now)
     newcomer = region.tree.leaf("edge-zone-a1", Kind.CONTROLLER, "new", authority=namesake).read()
     assert region.refusal(newcomer) == "DOMAIN_RETIRED"
 
@@ -106,19 +106,19 @@ def test_certificates_of_a_retired_domain_are_rejected(region: Region) -> None:
 def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
     """Zone a1's authority, in hostile hands, makes one that calls itself zone a2's: TLS would be content."""
     zone = region.tree.authorities["edge-zone-a1"]
-    controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
-    controller_below(region.controller, "edge-zone-a2-control", "edge-zone-a2")
+    child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
+    child_controller(region.controller, "edge-zone-a2-control", "edge-zone-a2")
     region.state_authority("edge-zone-a1", zone.certificate)
     region.state_authority("edge-zone-a2", region.tree.authorities["edge-zone-a2"].certificate)
-    false = authority_below(zone, "edge-zone-a2", region.now)
+    false = create_child_ca(zone, "edge-zone-a2", region.now)
     files = region.tree.leaf("edge-zone-a2", Kind.NODE, "n1", authority=false)
     assert files.read().verify(region.now)
     assert region.refusal(files.read()) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_validity_is_checked_against_the_injected_clock(region: Region) -> None:
-    shown = leaf(region, "region-a", lifetime=timedelta(hours=1))
-    assert region.authenticator.authenticate(SecuredCall(shown))
+    shown = issue_leaf(region, "region-a", lifetime=timedelta(hours=1))
+    assert region.authenticator.authenticate(TlsCallContext(shown))
     region.now += timedelta(hours=2)
     assert region.refusal(shown) == "CERTIFICATE_EXPIRED"
     region.now -= timedelta(days=30)
@@ -130,7 +130,7 @@ def test_client_without_certificate_is_rejected(region: Region) -> None:
 
 
 async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Region) -> None:
-    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     region.now = client.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
         async with region.authenticator.track(client):
@@ -139,10 +139,10 @@ async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Regio
 
 
 async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -> None:
-    controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
+    child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
-    zone = region.authenticator.authenticate(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
-    own = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
+    zone = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
+    own = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
             region.state_authority("edge-zone-a1")
@@ -151,7 +151,7 @@ async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -
 
 
 async def test_running_rpc_is_aborted_when_an_additional_check_fails(region: Region) -> None:
-    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     refused_names: set[str] = set()
 
     def check(found: Any) -> None:
@@ -167,14 +167,14 @@ async def test_running_rpc_is_aborted_when_an_additional_check_fails(region: Reg
 
 
 async def test_unrelated_timeout_in_a_tracked_rpc_propagates_unchanged(region: Region) -> None:
-    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     with pytest.raises(TimeoutError):
         async with region.authenticator.track(client), asyncio.timeout(0):
             await asyncio.Event().wait()
 
 
 def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(region: Region) -> None:
-    call: Any = SecuredCall(leaf(region, "region-a"))
+    call: Any = TlsCallContext(issue_leaf(region, "region-a"))
     assert uses_tls(call)
     with identity_scope(region.authenticator.authenticate(call)):
         caller = get_caller(call)
@@ -185,8 +185,8 @@ def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(region:
 
 def test_claimed_name_must_match_the_certificate(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
-    shown = leaf(region, "region-a", Kind.RELAY, "r1")
-    with identity_scope(region.authenticator.authenticate(SecuredCall(shown))):
+    shown = issue_leaf(region, "region-a", Kind.RELAY, "r1")
+    with identity_scope(region.authenticator.authenticate(TlsCallContext(shown))):
         check_client(Kind.RELAY, "r1", "region-a")
         for claim in ((Kind.RELAY, "r2", "region-a"), (Kind.NODE, "r1", "region-a"), (Kind.RELAY, "r1", "region-b")):
             with pytest.raises(ClientRejected) as refused:
@@ -197,7 +197,7 @@ def test_claimed_name_must_match_the_certificate(region: Region) -> None:
 # Certificates that are sent rather than shown to TLS.
 
 
-def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
+def rejection_reason(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
     with pytest.raises(ClientRejected) as refused:
         region.authenticator.authenticate_der(to_der(shown.leaf), within)
     return refused.value.reason
@@ -205,35 +205,35 @@ def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta
 
 def test_renewals_do_not_accumulate_in_the_cache(region: Region) -> None:
     for hours in range(1, 9):
-        node = leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=hours))
-        client = region.authenticator.authenticate(SecuredCall(node))
+        node = issue_leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=hours))
+        client = region.authenticator.authenticate(TlsCallContext(node))
         region.now = client.not_after + timedelta(seconds=1)
     assert len(region.authenticator._identity_cache) <= 2  # noqa: SLF001
 
 
 def test_expired_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
-    node = leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=1))
+    node = issue_leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert region.authenticator.authenticate_der(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
-    assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
-    assert refusal_of(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
+    assert rejection_reason(region, node) == "CERTIFICATE_EXPIRED"
+    assert rejection_reason(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
     assert region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=31)).identity.name == "n1"
 
 
 def test_future_dated_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
-    node = leaf(region, "region-a", Kind.NODE, "n1")
+    node = issue_leaf(region, "region-a", Kind.NODE, "n1")
     region.now -= timedelta(days=6)
-    assert refusal_of(region, node) == "CERTIFICATE_NOT_YET_VALID"
-    assert refusal_of(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
+    assert rejection_reason(region, node) == "CERTIFICATE_NOT_YET_VALID"
+    assert rejection_reason(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
     assert region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=7)).identity.name == "n1"
 
 
 def test_expired_certificate_still_requires_a_trusted_ca(region: Region) -> None:
     sibling = region.tree.authorities["region-b"]
-    false = authority_below(sibling, "region-a", region.now)
+    false = create_child_ca(sibling, "region-a", region.now)
     files = region.tree.leaf("region-a", Kind.NODE, "n1", authority=false, lifetime=timedelta(hours=1))
     region.now += timedelta(days=1)
-    assert refusal_of(region, files.read(), timedelta(days=2)) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert rejection_reason(region, files.read(), timedelta(days=2)) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_additional_checks_apply_to_certificates_sent_in_requests(region: Region) -> None:
@@ -242,6 +242,6 @@ def test_additional_checks_apply_to_certificates_sent_in_requests(region: Region
     def refuse(client: Any) -> None:
         raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", client.fingerprint)
 
-    node = leaf(region, "region-a", Kind.NODE, "n1")
+    node = issue_leaf(region, "region-a", Kind.NODE, "n1")
     region.authenticator.checks.append(refuse)
-    assert refusal_of(region, node) == "REVOKED"
+    assert rejection_reason(region, node) == "REVOKED"

@@ -15,12 +15,12 @@ from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import sign_notice
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 from tests.support.fakes.federation_fixture import ROOT, root_controller
 
 NOW = datetime.now(UTC)
-GLOBAL = authority_below(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)
-REPLACED, ZONE = (authority_below(GLOBAL, "zone", NOW) for _ in range(2))
+GLOBAL = create_child_ca(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)
+REPLACED, ZONE = (create_child_ca(GLOBAL, "zone", NOW) for _ in range(2))
 SUCCESSOR = GLOBAL.issue_ca(ZONE.key.public_key(), "zone-b", NOW)
 
 
@@ -52,7 +52,7 @@ def test_only_machine_certificates_from_the_moved_ca_are_accepted() -> None:
 
 
 def test_rotation_after_a_move_also_withdraws_the_former_ca() -> None:
-    other = authority_below(GLOBAL, "zone-b", NOW).certificate
+    other = create_child_ca(GLOBAL, "zone-b", NOW).certificate
     former = former_domains(fact("zone-b", other, SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) is None
     assert ZONE.certificate in [each.certificate for each in former.withdrawn_cas("zone")]

@@ -61,7 +61,7 @@ class Listener:
         return refused.value.reason
 
 
-def shown(token: str, scheme: str = "Bearer") -> tuple[str, str]:
+def authorization_header(token: str, scheme: str = "Bearer") -> tuple[str, str]:
     return ("authorization", f"{scheme} {token}")
 
 
@@ -71,7 +71,7 @@ def listener(tmp_path: Path) -> Listener:
 
 
 def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_domain(listener: Listener) -> None:
-    call: Any = Call(shown(listener.token()))
+    call: Any = Call(authorization_header(listener.token()))
     with identity_scope(listener.people.authenticate(call)):
         caller = get_caller(call)
     assert (caller.principal, caller.issued_by, caller.groups) == ("oidc:alice@corp", "region-a", ("group:noc@corp",))
@@ -80,7 +80,7 @@ def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_dom
 
 @pytest.mark.parametrize("scheme", ["bearer", "BEARER"])
 def test_authorization_scheme_is_case_insensitive(listener: Listener, scheme: str) -> None:
-    assert listener.people.authenticate(Call(shown(listener.token(), scheme)))
+    assert listener.people.authenticate(Call(authorization_header(listener.token(), scheme)))
 
 
 def test_anything_but_a_single_token_is_rejected(listener: Listener) -> None:
@@ -88,20 +88,20 @@ def test_anything_but_a_single_token_is_rejected(listener: Listener) -> None:
     assert listener.refusal() == "TOKEN_MISSING"
     for entry in (good, f"Basic {good}", "Bearer", "", "Bearer \u00fc", b"Bearer \xff"):
         assert listener.refusal(("authorization", entry)) == "TOKEN_MALFORMED"
-    assert listener.refusal(shown(good), shown(good)) == "TOKEN_MALFORMED"
+    assert listener.refusal(authorization_header(good), authorization_header(good)) == "TOKEN_MALFORMED"
 
 
 def test_expired_token_is_validated_again(listener: Listener) -> None:
     token = listener.token()
-    first, second = (listener.people.authenticate(Call(shown(token))) for _ in range(2))
+    first, second = (listener.people.authenticate(Call(authorization_header(token))) for _ in range(2))
     assert first.groups is second.groups
     listener.now += timedelta(minutes=10, seconds=6)
-    assert listener.refusal(shown(token)) == "TOKEN_EXPIRED"
+    assert listener.refusal(authorization_header(token)) == "TOKEN_EXPIRED"
 
 
 def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
-    with identity_scope(listener.people.authenticate(Call(shown(listener.token("n1"))))):
+    with identity_scope(listener.people.authenticate(Call(authorization_header(listener.token("n1"))))):
         for ask in (get_current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
             with pytest.raises(ClientRejected) as refused:
                 ask()
@@ -109,7 +109,7 @@ def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
 
 
 async def test_running_rpc_is_aborted_when_its_token_expires(listener: Listener) -> None:
-    bearer = listener.people.authenticate(Call(shown(listener.token())))
+    bearer = listener.people.authenticate(Call(authorization_header(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
         async with listener.people.track(bearer):
@@ -122,14 +122,14 @@ async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
 ) -> None:
     monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO)
-    old = listener.people.authenticate(Call(shown(listener.token())))
+    old = listener.people.authenticate(Call(authorization_header(listener.token())))
     listener.provider.add("k2", Provider().keys["k1"][0], "ES256")
     listener.provider.write(listener.keys)
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):
         while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
-    new = listener.people.authenticate(Call(shown(listener.token(key_id="k2"))))
+    new = listener.people.authenticate(Call(authorization_header(listener.token(key_id="k2"))))
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
@@ -155,4 +155,4 @@ async def test_invalid_file_is_ignored_and_reported_once(
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
     assert caplog.text.count("failed to reload the OIDC signing keys") == 1
-    assert listener.people.authenticate(Call(shown(listener.token())))
+    assert listener.people.authenticate(Call(authorization_header(listener.token())))

@@ -33,18 +33,18 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import MemoryController, controller_below
-from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
+from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.unit.controller.auth.secured_calls import Region, TlsCallContext, issue_leaf
 
 ZONE = "edge-zone-a1"
 
 
-class Watched:
+class RevocationHarness:
     """Region-a's bearers, held against what is revoked; the zone's authority is known."""
 
     def __init__(self, tree: CertificateTree) -> None:
         self.region = Region(tree)
-        self.zone = controller_below(self.region.controller, f"{ZONE}-control", ZONE)
+        self.zone = child_controller(self.region.controller, f"{ZONE}-control", ZONE)
         self.region.state_authority(ZONE, tree.authorities[ZONE].certificate)
         self.revocations = Revocations(self.region.controller.state, self.now_ms)
         monitor = RevokedCallerMonitor(self.now_ms)
@@ -75,15 +75,15 @@ class Watched:
         self.region.authenticator.on_commit(applied)
 
     def call(self, shown: Credentials) -> Any:
-        return self.region.authenticator.authenticate(SecuredCall(shown))
+        return self.region.authenticator.authenticate(TlsCallContext(shown))
 
     def node(self, name: str = "n1", at: datetime | None = None) -> Credentials:
-        return leaf(self.region, ZONE, Kind.NODE, name, at=at)
+        return issue_leaf(self.region, ZONE, Kind.NODE, name, at=at)
 
 
 @pytest.fixture
-def watched(certificate_tree: CertificateTree) -> Watched:
-    return Watched(certificate_tree)
+def harness(certificate_tree: CertificateTree) -> RevocationHarness:
+    return RevocationHarness(certificate_tree)
 
 
 def identity(principal: str, before: datetime) -> revocation_pb2.RevokedIdentity:
@@ -92,120 +92,120 @@ def identity(principal: str, before: datetime) -> revocation_pb2.RevokedIdentity
     return found
 
 
-def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(watched: Watched) -> None:
-    first, second, third = watched.node(), watched.node(), watched.node()
+def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(harness: RevocationHarness) -> None:
+    first, second, third = harness.node(), harness.node(), harness.node()
     for shown in (first, second, third):
-        watched.call(shown)
-    watched.revoke(ZONE, fingerprint=fingerprint(first.leaf))
-    watched.revoke(ZONE, by=watched.zone, serial_number=f"{second.leaf.serial_number:x}")
+        harness.call(shown)
+    harness.revoke(ZONE, fingerprint=fingerprint(first.leaf))
+    harness.revoke(ZONE, by=harness.zone, serial_number=f"{second.leaf.serial_number:x}")
     for shown in (first, second):
-        assert watched.region.refusal(shown) == "CERTIFICATE_REVOKED"
-    assert watched.call(third).identity.name == "n1"
+        assert harness.region.refusal(shown) == "CERTIFICATE_REVOKED"
+    assert harness.call(third).identity.name == "n1"
 
 
-def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(watched: Watched) -> None:
-    shown = leaf(watched.region, "region-a")
-    watched.revoke(ZONE, by=watched.zone, fingerprint=fingerprint(shown.leaf))
-    watched.revoke(ZONE, identity=identity("user:alice", watched.region.now + timedelta(minutes=1)))
-    assert watched.call(shown).identity.name == "alice"
+def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(harness: RevocationHarness) -> None:
+    shown = issue_leaf(harness.region, "region-a")
+    harness.revoke(ZONE, by=harness.zone, fingerprint=fingerprint(shown.leaf))
+    harness.revoke(ZONE, identity=identity("user:alice", harness.region.now + timedelta(minutes=1)))
+    assert harness.call(shown).identity.name == "alice"
 
 
-def test_identity_revocation_affects_only_earlier_certificates(watched: Watched) -> None:
-    made_at = watched.region.tree.made_at
-    old, other = watched.node(), watched.node("n2")
-    watched.region.now = made_at + timedelta(minutes=1)
-    watched.revoke(ZONE, identity=identity("node:n1", watched.region.now))
-    assert watched.region.refusal(old) == "CERTIFICATE_REVOKED"
-    assert watched.call(other).identity.name == "n2"
-    assert watched.call(watched.node(at=watched.region.now + timedelta(seconds=1)))
+def test_identity_revocation_affects_only_earlier_certificates(harness: RevocationHarness) -> None:
+    made_at = harness.region.tree.made_at
+    old, other = harness.node(), harness.node("n2")
+    harness.region.now = made_at + timedelta(minutes=1)
+    harness.revoke(ZONE, identity=identity("node:n1", harness.region.now))
+    assert harness.region.refusal(old) == "CERTIFICATE_REVOKED"
+    assert harness.call(other).identity.name == "n2"
+    assert harness.call(harness.node(at=harness.region.now + timedelta(seconds=1)))
 
 
-def test_revoking_a_ca_revokes_all_certificates_under_it(watched: Watched) -> None:
+def test_revoking_a_ca_revokes_all_certificates_under_it(harness: RevocationHarness) -> None:
     """The zone's authority is revoked in the region, which issued it."""
-    node, own = watched.node(), leaf(watched.region, "region-a")
-    watched.call(node)
-    authority = watched.region.tree.authorities[ZONE].certificate
-    watched.revoke("region-a", fingerprint=fingerprint(authority))
-    assert watched.region.refusal(node) == "CERTIFICATE_REVOKED"
-    assert watched.call(own).identity.name == "alice"
+    node, own = harness.node(), issue_leaf(harness.region, "region-a")
+    harness.call(node)
+    authority = harness.region.tree.authorities[ZONE].certificate
+    harness.revoke("region-a", fingerprint=fingerprint(authority))
+    assert harness.region.refusal(node) == "CERTIFICATE_REVOKED"
+    assert harness.call(own).identity.name == "alice"
 
 
-def test_rejection_reports_revocation_time_author_and_reason(watched: Watched) -> None:
-    shown = watched.node()
-    watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
+def test_rejection_reports_revocation_time_author_and_reason(harness: RevocationHarness) -> None:
+    shown = harness.node()
+    harness.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost") as refused:
-        watched.call(shown)
+        harness.call(shown)
     assert refused.value.client is not None
     assert refused.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
 
 
-async def test_running_rpc_is_aborted_when_its_certificate_is_revoked(watched: Watched) -> None:
-    mine, other = watched.call(watched.node()), watched.call(watched.node("n2"))
-    authenticator = watched.region.authenticator
+async def test_running_rpc_is_aborted_when_its_certificate_is_revoked(harness: RevocationHarness) -> None:
+    mine, other = harness.call(harness.node()), harness.call(harness.node("n2"))
+    authenticator = harness.region.authenticator
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with asyncio.timeout(60), authenticator.track(other), authenticator.track(mine):
-            watched.revoke(ZONE, fingerprint=mine.fingerprint)
+            harness.revoke(ZONE, fingerprint=mine.fingerprint)
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_REVOKED"
-    assert not list(watched.revoked_callers.recent()), "it was ended, and has not called again"
+    assert not list(harness.revoked_callers.recent()), "it was ended, and has not called again"
 
 
-def test_revoked_caller_is_tracked_until_it_stops_retrying(watched: Watched) -> None:
-    shown = watched.node()
-    now = watched.region.now
-    watched.revoke(ZONE, identity=identity("node:n1", now + timedelta(seconds=1)))
+def test_revoked_caller_is_tracked_until_it_stops_retrying(harness: RevocationHarness) -> None:
+    shown = harness.node()
+    now = harness.region.now
+    harness.revoke(ZONE, identity=identity("node:n1", now + timedelta(seconds=1)))
     for _ in range(2):
-        watched.region.refusal(shown)
-        watched.region.now += timedelta(seconds=30)
-    (revoked_caller,) = watched.revoked_callers.recent()
+        harness.region.refusal(shown)
+        harness.region.now += timedelta(seconds=30)
+    (revoked_caller,) = harness.revoked_callers.recent()
     assert (revoked_caller.domain, revoked_caller.principal) == (ZONE, "node:n1")
     assert (revoked_caller.first_ms, revoked_caller.last_ms) == (
         int(now.timestamp() * 1000),
         int((now + timedelta(seconds=30)).timestamp() * 1000),
     )
-    watched.call(watched.node(at=watched.region.now))
-    assert list(watched.revoked_callers.recent()) == [revoked_caller], "the thief may call beside the robbed"
-    watched.region.now += timedelta(milliseconds=CALLER_TTL_MS + 1000)
-    assert not list(watched.revoked_callers.recent())
+    harness.call(harness.node(at=harness.region.now))
+    assert list(harness.revoked_callers.recent()) == [revoked_caller], "the thief may call beside the robbed"
+    harness.region.now += timedelta(milliseconds=CALLER_TTL_MS + 1000)
+    assert not list(harness.revoked_callers.recent())
 
 
-def test_indirectly_presented_certificate_is_also_checked(watched: Watched) -> None:
-    authenticator, shown = watched.region.authenticator, watched.node()
+def test_indirectly_presented_certificate_is_also_checked(harness: RevocationHarness) -> None:
+    authenticator, shown = harness.region.authenticator, harness.node()
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
     assert authenticator.authenticate_pem(b"words before it\n" + pem).identity.name == "n1"
     for refused in (b"", b"none", shown.chain_pem):
         with pytest.raises(ClientRejected):
             authenticator.authenticate_pem(refused)
-    watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
+    harness.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(ClientRejected) as found:
         authenticator.authenticate_pem(pem)
     assert found.value.reason == "CERTIFICATE_REVOKED"
 
 
-def renewed(watched: Watched, *earlier: Credentials, name: str = "n1") -> Credentials:
+def renew_credentials(harness: RevocationHarness, *earlier: Credentials, name: str = "n1") -> Credentials:
     """What was renewed from the last of a line, an hour later each."""
-    at = watched.region.tree.made_at + len(earlier) * timedelta(hours=1)
-    return watched.region.tree.leaf(ZONE, Kind.NODE, name, at=at, renewed_from=earlier[-1].leaf).read()
+    at = harness.region.tree.made_at + len(earlier) * timedelta(hours=1)
+    return harness.region.tree.leaf(ZONE, Kind.NODE, name, at=at, renewed_from=earlier[-1].leaf).read()
 
 
-def test_revocation_extends_to_renewals_of_the_certificate(watched: Watched) -> None:
-    first = watched.node()
-    second = renewed(watched, first)
-    third = renewed(watched, first, second)
-    other = renewed(watched, watched.node())
-    watched.region.now += timedelta(hours=3)
+def test_revocation_extends_to_renewals_of_the_certificate(harness: RevocationHarness) -> None:
+    first = harness.node()
+    second = renew_credentials(harness, first)
+    third = renew_credentials(harness, first, second)
+    other = renew_credentials(harness, harness.node())
+    harness.region.now += timedelta(hours=3)
     for shown in (second, third, other):
-        watched.call(shown)
-    watched.revoke(ZONE, fingerprint=fingerprint(second.leaf))
-    assert watched.call(first), "it came before the one that is revoked"
-    assert watched.call(other)
+        harness.call(shown)
+    harness.revoke(ZONE, fingerprint=fingerprint(second.leaf))
+    assert harness.call(first), "it came before the one that is revoked"
+    assert harness.call(other)
     with pytest.raises(
         ClientRejected, match=r"was renewed from a certificate that was revoked at .* by user:admin: lost"
     ) as refused:
-        watched.call(third)
+        harness.call(third)
     assert refused.value.metadata["revocation"].endswith(fingerprint(second.leaf))
     with pytest.raises(ClientRejected, match=r"zone-a1 was revoked at .*"):
-        watched.call(second)
+        harness.call(second)
 
 
 def reencode(issued: Credentials) -> Credentials:
@@ -214,39 +214,39 @@ def reencode(issued: Credentials) -> Credentials:
 
 
 @pytest.mark.parametrize("seen", [0, 1], ids=["original", "reencoded"])
-def test_reencoding_a_certificate_does_not_evade_its_revocation(watched: Watched, seen: int) -> None:
-    issued = watched.node()
+def test_reencoding_a_certificate_does_not_evade_its_revocation(harness: RevocationHarness, seen: int) -> None:
+    issued = harness.node()
     encodings = [issued, reencode(issued)]
-    successors = [renewed(watched, each) for each in encodings]
-    watched.revoke(ZONE, fingerprint=watched.call(encodings[seen]).fingerprint)
+    successors = [renew_credentials(harness, each) for each in encodings]
+    harness.revoke(ZONE, fingerprint=harness.call(encodings[seen]).fingerprint)
     for each in (*encodings, *successors):
-        assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
+        assert harness.region.refusal(each) == "CERTIFICATE_REVOKED"
 
 
-def test_third_party_certificate_can_be_revoked_by_its_plain_hash(watched: Watched) -> None:
-    issued = reencode(watched.node())
-    watched.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
-    for each in (issued, renewed(watched, issued)):
-        assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
+def test_third_party_certificate_can_be_revoked_by_its_plain_hash(harness: RevocationHarness) -> None:
+    issued = reencode(harness.node())
+    harness.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
+    for each in (issued, renew_credentials(harness, issued)):
+        assert harness.region.refusal(each) == "CERTIFICATE_REVOKED"
 
 
-def test_renewal_does_not_evade_identity_revocation(watched: Watched) -> None:
+def test_renewal_does_not_evade_identity_revocation(harness: RevocationHarness) -> None:
     """A zone that had not heard of it renewed later than until when the identity was revoked."""
-    made_at = watched.region.tree.made_at
-    first = watched.node()
-    late = renewed(watched, first)
-    watched.revoke(ZONE, identity=identity("node:n1", made_at + timedelta(minutes=1)))
-    watched.region.now += timedelta(hours=2)
-    assert watched.region.refusal(late) == "CERTIFICATE_REVOKED"
-    assert watched.call(watched.node(at=watched.region.now)), "what is issued anew is good"
+    made_at = harness.region.tree.made_at
+    first = harness.node()
+    late = renew_credentials(harness, first)
+    harness.revoke(ZONE, identity=identity("node:n1", made_at + timedelta(minutes=1)))
+    harness.region.now += timedelta(hours=2)
+    assert harness.region.refusal(late) == "CERTIFICATE_REVOKED"
+    assert harness.call(harness.node(at=harness.region.now)), "what is issued anew is good"
 
 
-def test_lineage_starts_at_first_issuance_without_clock_skew_allowance(watched: Watched) -> None:
-    at, first = watched.region.tree.made_at, watched.node()
-    late = renewed(watched, first)
-    watched.region.now += timedelta(hours=2)
+def test_lineage_starts_at_first_issuance_without_clock_skew_allowance(harness: RevocationHarness) -> None:
+    at, first = harness.region.tree.made_at, harness.node()
+    late = renew_credentials(harness, first)
+    harness.region.now += timedelta(hours=2)
     for shown in (first, late):
-        assert watched.call(shown).lineage_start_s == int(at.astimezone(UTC).timestamp())
+        assert harness.call(shown).lineage_start_s == int(at.astimezone(UTC).timestamp())
 
 
 # More active calls than one iteration of the event loop may check.
@@ -255,13 +255,13 @@ SLICES, SLICE_SIZE = 3, 4
 
 
 @pytest.fixture
-async def calls(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[asyncio.Task[str]]]:
+async def calls(harness: RevocationHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[asyncio.Task[str]]]:
     """Active calls of the zone's nodes. A task returns the reason why its call was ended."""
     monkeypatch.setattr(sliced_scan, "SLICE_SIZE", SLICE_SIZE)
 
     async def call(name: str) -> str:
         with pytest.raises(ClientRejected) as refused:
-            async with watched.region.authenticator.track(watched.call(watched.node(name))):
+            async with harness.region.authenticator.track(harness.call(harness.node(name))):
                 await asyncio.Event().wait()
         return refused.value.reason
 
@@ -271,28 +271,32 @@ async def calls(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     await cancel_and_wait(*tasks)
 
 
-def reissue_zone_ca(watched: Watched) -> str:
+def reissue_zone_ca(harness: RevocationHarness) -> str:
     """Publishes a new certificate for the zone CA's key, and returns its fingerprint."""
-    authorities = watched.region.tree.authorities
+    authorities = harness.region.tree.authorities
     old = authorities[ZONE].certificate
-    new = authorities["region-a"].issue_successor(old.public_key(), old, watched.region.now)
-    watched.region.state_authority(ZONE, new)
+    new = authorities["region-a"].issue_successor(old.public_key(), old, harness.region.now)
+    harness.region.state_authority(ZONE, new)
     return fingerprint(new)
 
 
 @pytest.mark.parametrize(("change", "verifications"), [("renewal", 1), ("ca", 1), ("revocation", 0)])
 async def test_a_recheck_runs_in_slices_and_verifies_one_certificate_per_issuer(
-    watched: Watched, calls: list[asyncio.Task[str]], monkeypatch: pytest.MonkeyPatch, change: str, verifications: int
+    harness: RevocationHarness,
+    calls: list[asyncio.Task[str]],
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    verifications: int,
 ) -> None:
     check, verify = Mock(), Mock(wraps=check_issued)
-    watched.region.authenticator.checks.append(check)
+    harness.region.authenticator.checks.append(check)
     monkeypatch.setattr(client_identity, "check_issued", verify)
     if change == "renewal":
-        watched.region.authenticator.recheck()
+        harness.region.authenticator.recheck()
     elif change == "ca":
-        reissue_zone_ca(watched)
+        reissue_zone_ca(harness)
     else:
-        watched.revoke(ZONE, fingerprint="0" * 64)
+        harness.revoke(ZONE, fingerprint="0" * 64)
     for iteration in range(1, SLICES + 1):
         assert check.call_count == iteration * SLICE_SIZE
         await asyncio.sleep(0)
@@ -301,38 +305,42 @@ async def test_a_recheck_runs_in_slices_and_verifies_one_certificate_per_issuer(
 
 
 async def test_withdrawing_a_ca_during_a_recheck_aborts_all_its_rpcs(
-    watched: Watched, calls: list[asyncio.Task[str]]
+    harness: RevocationHarness, calls: list[asyncio.Task[str]]
 ) -> None:
-    watched.region.authenticator.recheck()
-    watched.region.state_authority(ZONE)
-    assert watched.region.refusal(watched.node()) == "CERTIFICATE_ISSUER_UNKNOWN"
+    harness.region.authenticator.recheck()
+    harness.region.state_authority(ZONE)
+    assert harness.region.refusal(harness.node()) == "CERTIFICATE_ISSUER_UNKNOWN"
     reasons = await asyncio.wait_for(asyncio.gather(*calls), 60)
     assert set(reasons) == {"CERTIFICATE_ISSUER_UNKNOWN"}
 
 
 async def test_revoking_a_reissued_ca_aborts_rpcs_started_under_its_predecessor(
-    watched: Watched, calls: list[asyncio.Task[str]]
+    harness: RevocationHarness, calls: list[asyncio.Task[str]]
 ) -> None:
-    watched.revoke("region-a", fingerprint=reissue_zone_ca(watched))
+    harness.revoke("region-a", fingerprint=reissue_zone_ca(harness))
     reasons = await asyncio.wait_for(asyncio.gather(*calls), 60)
     assert set(reasons) == {"CERTIFICATE_REVOKED"}
 
 
-async def test_rpcs_that_finish_during_a_recheck_are_skipped(watched: Watched, calls: list[asyncio.Task[str]]) -> None:
+async def test_rpcs_that_finish_during_a_recheck_are_skipped(
+    harness: RevocationHarness, calls: list[asyncio.Task[str]]
+) -> None:
     check = Mock()
-    watched.region.authenticator.checks.append(check)
+    harness.region.authenticator.checks.append(check)
     for call in calls:
         call.cancel()
-    watched.region.authenticator.recheck()
+    harness.region.authenticator.recheck()
     await asyncio.wait(calls)
     assert check.call_count == SLICE_SIZE
 
 
-async def test_new_ca_of_another_domain_rechecks_no_calls(watched: Watched, calls: list[asyncio.Task[str]]) -> None:
+async def test_new_ca_of_another_domain_rechecks_no_calls(
+    harness: RevocationHarness, calls: list[asyncio.Task[str]]
+) -> None:
     check = Mock()
-    watched.region.authenticator.checks.append(check)
-    controller_below(watched.region.controller, "sibling-control", "sibling")
-    watched.region.state_authority("sibling")
+    harness.region.authenticator.checks.append(check)
+    child_controller(harness.region.controller, "sibling-control", "sibling")
+    harness.region.state_authority("sibling")
     check.assert_not_called()
 
 
@@ -341,14 +349,14 @@ async def test_new_ca_of_another_domain_rechecks_no_calls(watched: Watched, call
 def test_cached_identities_match_a_full_verification_after_ca_changes(
     certificate_tree: CertificateTree, changes: list[tuple[str, bool]]
 ) -> None:
-    watched = Watched(certificate_tree)
+    watched = RevocationHarness(certificate_tree)
     region = watched.region
-    controller_below(region.controller, "sibling-control", "sibling")
-    clients = [watched.node(), leaf(region, "region-a")]
+    child_controller(region.controller, "sibling-control", "sibling")
+    clients = [watched.node(), issue_leaf(region, "region-a")]
 
     def authenticate(authenticator: CertificateAuthenticator, client: Credentials) -> object:
         try:
-            return authenticator.authenticate(SecuredCall(client))
+            return authenticator.authenticate(TlsCallContext(client))
         except ClientRejected as rejection:
             return rejection.reason
 

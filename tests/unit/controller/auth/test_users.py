@@ -20,7 +20,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import controller_below, root_controller
+from tests.support.fakes.federation_fixture import child_controller, root_controller
 
 
 class Call:
@@ -40,7 +40,7 @@ class Region:
         self.tree = tree
         self.now = tree.made_at
         held = ReloadedCredentials(tree.controller("region-a"))
-        state = controller_below(root_controller(), "region-a-control", "region-a").state
+        state = child_controller(root_controller(), "region-a-control", "region-a").state
         self.certificates = CertificateAuthenticator(held, state, lambda: self.now)
         self.people = UserAuthenticator(self.certificates, None, "region-a", lambda: self.now)
 

@@ -15,7 +15,7 @@ from controller.config.sections import (
     TlsSection,
     TrustSection,
 )
-from tests.unit.controller.written_config import ROOT, ZONE, loaded
+from tests.unit.controller.written_config import ROOT, ZONE, load_config_text
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
 def test_invalid_value_is_rejected_with_its_path(tmp_path: Path, old: str, new: str, says: str) -> None:
     assert ZONE.count(old) == 1
     with pytest.raises(ConfigError) as refused:
-        loaded(tmp_path, ZONE.replace(old, new))
+        load_config_text(tmp_path, ZONE.replace(old, new))
     assert says in str(refused.value)
     assert "controller.toml" in str(refused.value)
 
@@ -56,22 +56,22 @@ def test_invalid_value_is_rejected_with_its_path(tmp_path: Path, old: str, new: 
 def test_a_child_cannot_have_two_downstream_sections(tmp_path: Path) -> None:
     again = '\n[[downstream.domains]]\ndomain = "cell-1"\n'
     with pytest.raises(ConfigError, match=r"domains\[1\].domain 'cell-1' is already used by downstream.domains\[0\]"):
-        loaded(tmp_path, ZONE + again)
+        load_config_text(tmp_path, ZONE + again)
 
 
 def test_only_the_root_has_a_genesis_and_only_children_have_a_parent(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="genesis"):
-        loaded(tmp_path, ROOT.replace('genesis = "genesis.pb"', ""))
+        load_config_text(tmp_path, ROOT.replace('genesis = "genesis.pb"', ""))
     with pytest.raises(ConfigError, match="genesis"):
-        loaded(tmp_path, ROOT + '\n[parent]\ncontroller = "x"\naddresses = ["127.0.0.1:1"]\n')
+        load_config_text(tmp_path, ROOT + '\n[parent]\ncontroller = "x"\naddresses = ["127.0.0.1:1"]\n')
 
 
 def test_only_the_root_configures_its_own_trusted_ca(tmp_path: Path) -> None:
     named = 'certificate_authority = "known.pem"\n'
-    root = loaded(tmp_path, ROOT.replace("[trust]\n", f"[trust]\n{named}"))
+    root = load_config_text(tmp_path, ROOT.replace("[trust]\n", f"[trust]\n{named}"))
     assert root.trust.certificate_authority.endswith("known.pem")
     with pytest.raises(ConfigError, match=r"trust\.certificate_authority is only valid on the root"):
-        loaded(tmp_path, ZONE.replace("[trust]\n", f"[trust]\n{named}"))
+        load_config_text(tmp_path, ZONE.replace("[trust]\n", f"[trust]\n{named}"))
 
 
 @pytest.mark.parametrize(
@@ -107,16 +107,16 @@ def test_rbac_is_enabled_by_default_with_tls(mode: str, tls: TlsSection | None, 
 def test_ca_section_requires_valid_settings_and_tls(tmp_path: Path, authority: str, says: str) -> None:
     tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
     with pytest.raises(ConfigError, match=r"\bca\b|tls") as refused:
-        loaded(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
+        load_config_text(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
     assert says in str(refused.value)
 
 
 def test_enrollment_listener_requires_a_ca(tmp_path: Path) -> None:
     listening = ZONE.replace("[listen]", '[listen]\nenrollment_address = "127.0.0.1:7501"')
     with pytest.raises(ConfigError, match="requires"):
-        loaded(tmp_path, listening)
+        load_config_text(tmp_path, listening)
     whole = f'{listening}\n[tls]\ndirectory = "tls"\n[ca]\ndirectory = "ca"\n'
-    assert loaded(tmp_path, whole).listen.enrollment_address == "127.0.0.1:7501"
+    assert load_config_text(tmp_path, whole).listen.enrollment_address == "127.0.0.1:7501"
 
 
 PEOPLE = """
@@ -138,7 +138,7 @@ def with_people(old: str = "", new: str = "") -> str:
 
 
 def test_token_authentication_has_defaults(tmp_path: Path) -> None:
-    oidc = loaded(tmp_path, with_people()).access.oidc
+    oidc = load_config_text(tmp_path, with_people()).access.oidc
     assert oidc is not None
     assert (oidc.name_claim, oidc.groups_claim) == ("sub", "groups")
     assert oidc.rules.max_lifetime == timedelta(hours=12)
@@ -146,7 +146,7 @@ def test_token_authentication_has_defaults(tmp_path: Path) -> None:
 
 def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None:
     text = with_people(PEOPLE, '[tls]\ndirectory = "tls"\n')
-    assert loaded(tmp_path, text).access.oidc is None
+    assert load_config_text(tmp_path, text).access.oidc is None
 
 
 @pytest.mark.parametrize(
@@ -166,5 +166,5 @@ def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None
 )
 def test_incomplete_token_authentication_settings_are_rejected(tmp_path: Path, old: str, new: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        loaded(tmp_path, with_people(old, new))
+        load_config_text(tmp_path, with_people(old, new))
     assert says in str(refused.value)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import ConfigError
-from tests.unit.controller.written_config import ROOT, loaded
+from tests.unit.controller.written_config import ROOT, load_config_text
 
 
 def test_thresholds_can_be_set_globally_and_per_domain(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ autonomous_after_s = 3
 domain = "moon"
 delayed_rtt_s = 4.5
 """
-    section = loaded(tmp_path, ROOT + text).connectivity
+    section = load_config_text(tmp_path, ROOT + text).connectivity
     assert section.autonomous_after_s == 3.0
     assert section.delayed_rtt_s == 1.0
     moon = section.domains[0]
@@ -38,4 +38,4 @@ delayed_rtt_s = 4.5
 )
 def test_invalid_thresholds_are_rejected(tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(ConfigError, match=cause):
-        loaded(tmp_path, f"{ROOT}\n{text}\n")
+        load_config_text(tmp_path, f"{ROOT}\n{text}\n")

@@ -8,11 +8,11 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from tests.unit.controller.written_config import ROOT, ZONE, loaded
+from tests.unit.controller.written_config import ROOT, ZONE, load_config_text
 
 
 def test_minimal_configuration_gets_defaults(tmp_path: Path) -> None:
-    config = loaded(tmp_path, ROOT)
+    config = load_config_text(tmp_path, ROOT)
     assert config.controller.id == "global-control"
     assert config.controller.replica == "r1"
     assert config.controller.data_dir == Path("/var/lib/souverix")
@@ -22,7 +22,7 @@ def test_minimal_configuration_gets_defaults(tmp_path: Path) -> None:
 
 
 def test_every_section_is_read(tmp_path: Path) -> None:
-    config = loaded(tmp_path, ZONE)
+    config = load_config_text(tmp_path, ZONE)
     assert config.log.lease_ttl_s == 3.0
     assert config.parent is not None
     assert config.parent.addresses == ("127.0.0.1:7400", "localhost:7401")
@@ -57,7 +57,7 @@ def test_example_of_each_authority_level_is_read() -> None:
 def test_invalid_configuration_is_rejected_with_its_location(tmp_path: Path, old: str, new: str, says: str) -> None:
     assert ZONE.count(old) == 1
     with pytest.raises(ConfigError) as refused:
-        loaded(tmp_path, ZONE.replace(old, new))
+        load_config_text(tmp_path, ZONE.replace(old, new))
     assert says in str(refused.value)
     assert "controller.toml" in str(refused.value)
 
@@ -66,6 +66,6 @@ def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_config(tmp_path / "none.toml")
     with pytest.raises(ConfigError, match="is not valid TOML"):
-        loaded(tmp_path, "controller = [")
+        load_config_text(tmp_path, "controller = [")
     with pytest.raises(ConfigError, match="controller is 1, but must be a table"):
-        loaded(tmp_path, "controller = 1\ntrust = 1")
+        load_config_text(tmp_path, "controller = 1\ntrust = 1")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import ConfigError
-from tests.unit.controller.written_config import ZONE, loaded
+from tests.unit.controller.written_config import ZONE, load_config_text
 
 
 def test_automatic_transitions_can_be_configured_globally_and_per_domain(tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ domain = "cell-1"
 enrollment = "automatic"
 """
     )
-    section = loaded(tmp_path, text).lifecycle
+    section = load_config_text(tmp_path, text).lifecycle
     assert (section.enrollment, section.activation) == ("by-operator", "automatic")
     own = section.domains[0]
     assert (own.enrollment, own.degrade_after_s) == ("automatic", 5.0)
@@ -43,5 +43,5 @@ enrollment = "automatic"
 )
 def test_invalid_lifecycle_section_is_rejected(tmp_path: Path, lines: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        loaded(tmp_path, ZONE + "\n[lifecycle]\n" + lines)
+        load_config_text(tmp_path, ZONE + "\n[lifecycle]\n" + lines)
     assert says in str(refused.value)

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from controller.config.sections import ConfigError
-from tests.unit.controller.written_config import ROOT, loaded
+from tests.unit.controller.written_config import ROOT, load_config_text
 
 HOOK = '[[webhooks]]\nname = "oncall"\nurl = "https://alerts.example.org/hook"\nsecret_file = "s"\n'
 
 
 def test_receivers_are_read(tmp_path: Path) -> None:
-    config = loaded(tmp_path, f'{ROOT}{HOOK}[audit_receiver]\naddress = "siem.example.org:6514"\n')
+    config = load_config_text(tmp_path, f'{ROOT}{HOOK}[audit_receiver]\naddress = "siem.example.org:6514"\n')
     assert [each.name for each in config.webhooks] == ["oncall"]
     assert config.audit_receiver is not None
     assert config.audit_receiver.tls
@@ -30,5 +30,5 @@ def test_receivers_are_read(tmp_path: Path) -> None:
 )
 def test_plaintext_remote_and_duplicate_receivers_are_rejected(tmp_path: Path, more: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        loaded(tmp_path, ROOT + more)
+        load_config_text(tmp_path, ROOT + more)
     assert says in str(refused.value)

@@ -39,7 +39,7 @@ from souverix.v1.authority_pb2 import AuthorityRecord
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 ZONES = ("a", "b")
 ACTIONS = ("declare", "policy", "start", "complete", "disconnect", "transfer", "take over", "zone write", "forge")
@@ -92,7 +92,7 @@ def run_steps(root: MemoryController, steps: Steps) -> Iterator[AppliedCommit]:
     zones = {}
     for number, (action, name) in enumerate([*(("join", zone) for zone in ZONES), *steps]):
         if action == "join":
-            zones[name] = controller_below(root, f"{name}-control", name)
+            zones[name] = child_controller(root, f"{name}-control", name)
         elif action == "declare":
             root.declare(f"site-{number}", ROOT)
         elif action in ("zone write", "forge"):

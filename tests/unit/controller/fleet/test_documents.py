@@ -31,7 +31,7 @@ def struct(document: Document) -> Struct:
     return ParseDict(document, Struct())
 
 
-def merged(document: Document, patch: Document) -> Document:
+def merge_patch(document: Document, patch: Document) -> Document:
     result = struct(document)
     merge(result, struct(patch))
     return MessageToDict(result)
@@ -61,17 +61,17 @@ def model(value: Any, patch: Any) -> Any:
     ],
 )
 def test_rfc_examples(document: Document, patch: Document, result: Document) -> None:
-    assert merged(document, patch) == result
+    assert merge_patch(document, patch) == result
 
 
 @given(PATCHES, PATCHES)
 def test_patch_matches_a_model_and_is_idempotent(document: Document, patch: Document) -> None:
-    assert merged(document, patch) == model(document, patch) == merged(model(document, patch), patch)
+    assert merge_patch(document, patch) == model(document, patch) == merge_patch(model(document, patch), patch)
 
 
 @given(WITHOUT_NULLS, PATCHES)
 def test_changes_list_exactly_the_differing_values(document: Document, patch: Document) -> None:
-    old, new = struct(document), struct(merged(document, patch))
+    old, new = struct(document), struct(merge_patch(document, patch))
     changed = [*changed_paths(old, new), *changed_paths(new, old)]
     assert all(get_value(old, keys) != get_value(new, keys) for keys in changed)
     for keys in (*leaf_paths(old), *leaf_paths(new)):

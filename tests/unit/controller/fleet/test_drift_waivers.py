@@ -24,7 +24,7 @@ def waiver(field: str, expire_ms: int = NOW_MS + DAY_MS, any_value: bool = True)
     return made
 
 
-def holding(*waivers: drift_pb2.DriftWaiver) -> facts_pb2.DriftWaivers:
+def drift_waivers(*waivers: drift_pb2.DriftWaiver) -> facts_pb2.DriftWaivers:
     return facts_pb2.DriftWaivers(waivers=waivers)
 
 
@@ -61,7 +61,7 @@ def test_invalid_waiver_is_rejected(field: str, reason: str, expire_ms: int | No
 
 
 def test_object_waiver_covers_nested_fields_but_not_siblings() -> None:
-    waivers = Waivers(holding(waiver("components.app.configuration.a")), NOW_MS)
+    waivers = Waivers(drift_waivers(waiver("components.app.configuration.a")), NOW_MS)
     assert waivers.find_matching("components.app.configuration.a", 1.0) is not None
     assert waivers.find_matching("components.app.configuration.a.b", 1.0) is not None
     assert waivers.find_matching("components.app.configuration.ab", 1.0) is None
@@ -69,7 +69,7 @@ def test_object_waiver_covers_nested_fields_but_not_siblings() -> None:
 
 
 def test_waiver_ends_at_its_expiry_time() -> None:
-    held = holding(waiver("components.app.target_version", NOW_MS + 5))
+    held = drift_waivers(waiver("components.app.target_version", NOW_MS + 5))
     assert Waivers(held, NOW_MS + 4).find_matching("components.app.target_version", "1") is not None
     assert Waivers(held, NOW_MS + 5).find_matching("components.app.target_version", "1") is None
     assert Waivers(None, NOW_MS).active() == []
@@ -99,21 +99,21 @@ def test_field_without_drift_can_be_waived_only_for_any_value() -> None:
 
 
 def test_new_waiver_replaces_the_one_for_its_field_and_prunes_expired_ones() -> None:
-    held = holding(waiver("components.app.target_version"), waiver("components.app.configuration.old", NOW_MS))
+    held = drift_waivers(waiver("components.app.target_version"), waiver("components.app.configuration.old", NOW_MS))
     again = waiver("components.app.target_version", NOW_MS + 2 * DAY_MS)
     (only,) = with_waiver(held, again, {}, NOW_MS).waivers
     assert only.expire_time == again.expire_time
 
 
 def test_waivers_per_node_are_limited() -> None:
-    held = holding(*(waiver(f"components.app.configuration.f{n}") for n in range(MAX_WAIVERS)))
+    held = drift_waivers(*(waiver(f"components.app.configuration.f{n}") for n in range(MAX_WAIVERS)))
     with pytest.raises(WrongState, match="revoke a waiver"):
         with_waiver(held, waiver("components.app.target_version"), {}, NOW_MS)
     assert len(with_waiver(held, waiver("components.app.configuration.f1"), {}, NOW_MS).waivers) == MAX_WAIVERS
 
 
 def test_waiver_is_revoked_by_field() -> None:
-    held = holding(waiver("components.app.target_version"), waiver("components.app.configuration.a"))
+    held = drift_waivers(waiver("components.app.target_version"), waiver("components.app.configuration.a"))
     assert [w.field for w in without_waiver(held, "components.app.target_version", NOW_MS).waivers] == [
         "components.app.configuration.a"
     ]

@@ -16,7 +16,7 @@ from souverix.v1 import command_pb2
 from tests.support.fakes.federation_fixture import ROOT, root_controller
 
 
-class Shelf(ColdSubjects):
+class CountingStore(ColdSubjects):
     """A store in memory that counts its reads."""
 
     def __init__(self, state: FederationState) -> None:
@@ -38,7 +38,7 @@ class Shelf(ColdSubjects):
 
 
 @pytest.fixture
-def shelf() -> Shelf:
+def shelf() -> CountingStore:
     """Ten cold nodes, of which every other one is deleted."""
     root = root_controller()
 
@@ -51,31 +51,31 @@ def shelf() -> Shelf:
                 proposal.write(ROOT, f"nodes/n{number}", aspect, body, principal="a")  # type: ignore[attr-defined]
 
     root.submit(create)
-    shelf = Shelf(root.state)
+    shelf = CountingStore(root.state)
     root.state.table.attach(shelf)
     for number in range(10):
         shelf.cool(f"nodes/n{number}", IS_HOME if number % 2 == 0 else 0)
     return shelf
 
 
-def test_domain_targets_are_identified_by_their_flags(shelf: Shelf) -> None:
+def test_domain_targets_are_identified_by_their_flags(shelf: CountingStore) -> None:
     placed = resolve_targets(shelf.state, ROOT, command_pb2.Targets(domain=ROOT))
     assert placed == {ROOT: ("n0", "n2", "n4", "n6", "n8")}
     assert shelf.reads == 0
 
 
-def test_nodes_of_a_domain_are_read_once_each_and_stay_cold(shelf: Shelf) -> None:
+def test_nodes_of_a_domain_are_read_once_each_and_stay_cold(shelf: CountingStore) -> None:
     assert [at.node_id for at in nodes_in(shelf.state, ROOT)] == ["n0", "n2", "n4", "n6", "n8"]
     assert shelf.reads == 5
 
 
-def test_hot_node_is_a_candidate_for_every_flag(shelf: Shelf) -> None:
+def test_hot_node_is_a_candidate_for_every_flag(shelf: CountingStore) -> None:
     assert not may_have_flags(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/n0", IS_HOME | HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)
 
 
-def test_flagged_nodes_are_listed_without_reads(shelf: Shelf) -> None:
+def test_flagged_nodes_are_listed_without_reads(shelf: CountingStore) -> None:
     assert list_flagged(shelf.state, ROOT, IS_HOME) == [f"nodes/n{n}" for n in range(0, 10, 2)]
     assert shelf.reads == 0
 

@@ -10,7 +10,7 @@ from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.identifiers import Dot, Key, Origin
 from souverix.internal.v1.facts_pb2 import CatchUpTarget
 from souverix.v1.secret_pb2 import SecretKey
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 
 def reconcile(at: MemoryController) -> None:
@@ -40,12 +40,12 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-control", "region")
+    return child_controller(root, "region-control", "region")
 
 
 @pytest.fixture
 def sibling(root: MemoryController) -> MemoryController:
-    child = controller_below(root, "sibling-control", "sibling")
+    child = child_controller(root, "sibling-control", "sibling")
     report_restore(child, root)
     return child
 

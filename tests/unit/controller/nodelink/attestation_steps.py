@@ -28,7 +28,7 @@ SOUND, CHANGED = b"\x01" * 32, b"\x02" * 32
 ATTESTER = Ed25519Signer.generate()
 
 
-async def expect(
+async def set_attestation_policy(
     controller: Controller,
     *pinned: str,
     on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
@@ -42,13 +42,13 @@ async def expect(
     )
 
 
-async def challenge_to(agent: ScriptedAgent) -> bytes:
+async def receive_challenge(agent: ScriptedAgent) -> bytes:
     frame = await agent.hear("attestation_challenge")
     assert frame.fence.controller == CONTROLLER
     return bytes(frame.attestation_challenge.nonce)
 
 
-def statement(
+def signed_statement(
     nonce: bytes, node: str, source: str, run: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
 ) -> nodelink_pb2.AttestationStatement:
     said = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
@@ -59,29 +59,29 @@ def statement(
     return said
 
 
-def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
-    return statement(nonce, agent.node, agent.source, agent.run, **fields)
+def agent_statement(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
+    return signed_statement(nonce, agent.node, agent.source, agent.run, **fields)
 
 
-def recorded(controller: Controller, node: str = "n1") -> Any:
+def get_attestation(controller: Controller, node: str = "n1") -> Any:
     return controller.body(ROOT, f"nodes/{node}", ATTESTATION)
 
 
-def state_of(controller: Controller, node: str = "n1") -> int:
-    entry = recorded(controller, node)
+def attestation_state(controller: Controller, node: str = "n1") -> int:
+    entry = get_attestation(controller, node)
     return int(entry.state) if entry is not None else 0
 
 
-async def attested(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
+async def connect_attested_agent(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
     """A node that has attested once, and was found as it said."""
     agent = ScriptedAgent(controller)
     await agent.greet()
-    await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=digest))
-    await until(lambda: state_of(controller))
+    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
+    await until(lambda: attestation_state(controller))
     return agent
 
 
-async def demand(controller: Controller, node: str = "n1") -> None:
+async def request_attestation(controller: Controller, node: str = "n1") -> None:
     await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))
 
 

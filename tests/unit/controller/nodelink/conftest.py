@@ -7,19 +7,19 @@ import pytest
 
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Directory:
+def directory(tmp_path: Path) -> ControllerDirectory:
     """Where a controller keeps what it must remember."""
-    return Directory(tmp_path / "controller")
+    return ControllerDirectory(tmp_path / "controller")
 
 
 @pytest.fixture
-async def served(directory: Directory) -> AsyncIterator[Controller]:
+async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller]:
     """The root's controller, leader of its log, with the node n1."""
     async with directory.served() as controller:
         await controller.create_node("n1")
@@ -27,14 +27,14 @@ async def served(directory: Directory) -> AsyncIterator[Controller]:
 
 
 @pytest.fixture
-async def relay(served: Controller) -> ScriptedRelay:
+async def relay(controller: Controller) -> ScriptedRelay:
     """A relay that was welcomed."""
-    relay = ScriptedRelay(served)
+    relay = ScriptedRelay(controller)
     await relay.greet()
     return relay
 
 
 @pytest.fixture
-def own(served: Controller) -> Credentials:
+def own(controller: Controller) -> Credentials:
     """The certificate of the node n1, where the controller has certificates."""
-    return served.leaf(Kind.NODE, "n1")
+    return controller.leaf(Kind.NODE, "n1")

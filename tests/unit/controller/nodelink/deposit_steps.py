@@ -9,24 +9,24 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.unit.controller.agent_controllers import recorded_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_report_batch
 
 
 @pytest.fixture
-async def behind(served: Controller, relay: ScriptedRelay) -> None:
+async def behind(controller: Controller, relay: ScriptedRelay) -> None:
     """The node n1 came through the relay, and is away."""
     await relay.bring(0, "n1")
-    await recorded_of(served, "n1")
+    await recorded_of(controller, "n1")
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
 
 
 def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any) -> relay_pb2.Deposit:
     """What a relay kept of a node, as the node's agent signed it."""
-    batch = batch_of(node, source, *reports, **fields)
+    batch = sign_report_batch(node, source, *reports, **fields)
     return relay_pb2.Deposit(node=node, source=source, batch=batch)
 
 
-async def answered(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
+async def send_buffered_reports(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
     await relay.say(deposit=said)
     return await relay.hear_kind("deposit")

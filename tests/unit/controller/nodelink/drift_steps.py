@@ -15,9 +15,11 @@ from tests.unit.controller.harness import Controller
 CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT
 
 
-async def correct(controller: Controller, correction: Any = CORRECT, domain: str = ROOT, parent: str = "") -> None:
+async def set_drift_correction(
+    controller: Controller, correction: Any = CORRECT, domain: str = ROOT, parent: str = ""
+) -> None:
     spec = domain_pb2.DomainSpec(parent=parent, drift_correction=correction)
-    await write(controller, f"domains/{domain}", domain, domain_spec=spec)
+    await write_records(controller, f"domains/{domain}", domain, domain_spec=spec)
 
 
 async def declare_version(controller: Controller, version: str, **configuration: Any) -> None:
@@ -28,7 +30,7 @@ async def declare_version(controller: Controller, version: str, **configuration:
     await controller.submit(lambda p: write_policy(p, ROOT, "base", spec, principal="user:test"))
 
 
-async def write(controller: Controller, subject: str, domain: str = ROOT, **aspects: Any) -> None:
+async def write_records(controller: Controller, subject: str, domain: str = ROOT, **aspects: Any) -> None:
     def decide(proposal: Proposal) -> None:
         for aspect, body in aspects.items():
             proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:test")

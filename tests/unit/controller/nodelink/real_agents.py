@@ -16,7 +16,7 @@ def fact(controller: Controller, aspect: str) -> Any:
     return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
-async def give_way(first: Controller, second: Controller) -> None:
+async def transfer_leadership(first: Controller, second: Controller) -> None:
     """Makes `second` the leader in place of `first`."""
     first.host.node_links.stop()
     first.replica.is_lease_valid = lambda: False  # type: ignore[method-assign]

@@ -23,7 +23,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.agent_controllers import key_of
+from tests.unit.controller.agent_controllers import agent_signing_key
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S
 
@@ -46,7 +46,7 @@ class ScriptedAgent:
         self.vouching = vouching or shown
         self.node = node
         self.source = source
-        self.key = key or key_of(node)
+        self.key = key or agent_signing_key(node)
         self.run = run or uuid.uuid4().hex
         self.token = b""
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(controller.channel_as(shown))
@@ -78,7 +78,7 @@ class ScriptedAgent:
 
     def proof(self, challenge: nodelink_pb2.ConnectResponse) -> nodelink_pb2.AgentProof:
         words = (challenge.fence.controller, self.node, self.source, self.run)
-        return proof_of(self.key, self.vouching, words, challenge.challenge.nonce)
+        return sign_challenge(self.key, self.vouching, words, challenge.challenge.nonce)
 
     async def replay(self, first: int, *reports: nodelink_pb2.Report) -> None:
         """Waits for its turn, and sends the whole backlog in one chunk."""
@@ -127,7 +127,7 @@ class ScriptedAgent:
         self.call.cancel()
 
 
-def proof_of(
+def sign_challenge(
     key: Ed25519Signer, vouching: Credentials | None, words: tuple[str, str, str, str], nonce: bytes
 ) -> nodelink_pb2.AgentProof:
     """Returns the answer to a challenge. `message` are controller, node, source and run."""
@@ -139,7 +139,7 @@ def proof_of(
     return proof
 
 
-def batch_of(
+def sign_report_batch(
     node: str, source: str, *reports: nodelink_pb2.Report, key: Ed25519Signer | None = None, first: int | None = None
 ) -> nodelink_pb2.ReplayChunk:
     """Returns signed reports, as an agent gives them to a relay that stores them."""
@@ -150,7 +150,11 @@ def batch_of(
         head = chain_next(head, raw)
     signed = custody_message(first + len(raws) - 1, head)
     return nodelink_pb2.ReplayChunk(
-        number=1, first_sequence=first, reports=raws, chain_hash=head, signature=(key or key_of(node)).sign(signed)
+        number=1,
+        first_sequence=first,
+        reports=raws,
+        chain_hash=head,
+        signature=(key or agent_signing_key(node)).sign(signed),
     )
 
 
@@ -197,7 +201,7 @@ class ScriptedRelay:
         **fields: Any,
     ) -> Any:
         """Connects a node, with its proof if it is asked for. Returns the answer."""
-        key = key or key_of(node)
+        key = key or agent_signing_key(node)
         fields = {"run": uuid.uuid4().hex, "source": source or f"s-{node}", **fields}
         hello = nodelink_pb2.AgentHello(node=node, public_key=key.public_key, **fields)
         await self.request(index, hello=hello)
@@ -205,7 +209,7 @@ class ScriptedRelay:
         if not answer.HasField("challenge"):
             return answer
         words = (answer.fence.controller, node, hello.source, hello.run)
-        proof = proof_of(key, vouching, words, answer.challenge.nonce)
+        proof = sign_challenge(key, vouching, words, answer.challenge.nonce)
         await self.request(index, proof=proof)
         answer = (await self.hear_node(index)).response
         if answer.HasField("welcome"):
@@ -249,6 +253,6 @@ class ScriptedRelay:
         self.call.cancel()
 
 
-def report(sequence: int, version: str) -> nodelink_pb2.Report:
+def build_report(sequence: int, version: str) -> nodelink_pb2.Report:
     state = node_pb2.ActualState(components=running_app(version))
     return nodelink_pb2.Report(sequence=sequence, actual_state=state)

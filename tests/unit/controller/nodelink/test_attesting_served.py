@@ -19,21 +19,21 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.packages import DebianPackage, Packages
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
     ATTESTER,
     CHANGED,
     FAILED,
     VERIFIED,
-    attested,
-    challenge_to,
-    demand,
-    expect,
-    recorded,
-    said_by,
-    state_of,
-    statement,
+    agent_statement,
+    attestation_state,
+    connect_attested_agent,
+    get_attestation,
+    receive_challenge,
+    request_attestation,
+    set_attestation_policy,
+    signed_statement,
 )
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tests.unit.node.made_up import NODE, running_agent
@@ -51,7 +51,7 @@ def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.nodelink.attestation.SWEEP_INTERVAL_S", 0.1)
 
 
-def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
+def audited_denials(controller: Controller) -> list[audit_pb2.AuditRecord]:
     return [
         record
         for item in controller.replica.state.audits
@@ -59,167 +59,167 @@ def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
     ]
 
 
-async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(served: Controller) -> None:
-    await expect(served, "program")
-    agent = await attested(served)
-    entry = recorded(served)
+async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = await connect_attested_agent(controller)
+    entry = get_attestation(controller)
     assert (entry.state, entry.reason, entry.run) == (VERIFIED, "AS_EXPECTED", agent.run)
     assert entry.expire_time.seconds - entry.last_verified_time.seconds == 3 * 3600
-    baseline = served.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
+    baseline = controller.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
     assert baseline.public_key == ATTESTER.public_key
     assert [each.register for each in baseline.registers] == ["program"]
 
 
-async def test_no_challenge_is_sent_without_requirements(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_no_challenge_is_sent_without_requirements(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
     assert await agent.hears_nothing_for(0.3)
 
 
-async def test_new_policy_challenges_connected_nodes_immediately(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_new_policy_challenges_connected_nodes_immediately(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    await expect(served, "program")
-    await agent.say(attestation=said_by(agent, await challenge_to(agent)))
-    await until(lambda: state_of(served) == VERIFIED)
+    await set_attestation_policy(controller, "program")
+    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent)))
+    await until(lambda: attestation_state(controller) == VERIFIED)
 
 
-async def test_repeated_success_is_recorded_only_when_triggered(served: Controller) -> None:
-    await expect(served, "program")
-    agent = await attested(served)
-    before = served.replica.state.next_offset
+async def test_repeated_success_is_recorded_only_when_triggered(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = await connect_attested_agent(controller)
+    before = controller.replica.state.next_offset
     # A link of the same run: challenged anew, and nothing of what it says is news.
-    again = ScriptedAgent(served, run=agent.run)
+    again = ScriptedAgent(controller, run=agent.run)
     await again.greet()
-    await again.say(attestation=said_by(again, await challenge_to(again)))
+    await again.say(attestation=agent_statement(again, await receive_challenge(again)))
     await again.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await again.hear("heartbeat_ack")
-    written = [entry.transition_time for entry in [recorded(served)]]
-    assert served.replica.state.next_offset == before
-    await demand(served)
-    await again.say(attestation=said_by(again, await challenge_to(again)))
-    await until(lambda: recorded(served).HasField("trigger_time"))
-    assert recorded(served).renewal
-    assert [recorded(served).transition_time] == written
+    written = [entry.transition_time for entry in [get_attestation(controller)]]
+    assert controller.replica.state.next_offset == before
+    await request_attestation(controller)
+    await again.say(attestation=agent_statement(again, await receive_challenge(again)))
+    await until(lambda: get_attestation(controller).HasField("trigger_time"))
+    assert get_attestation(controller).renewal
+    assert [get_attestation(controller).transition_time] == written
 
 
-async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Controller) -> None:
-    await expect(served, "program", on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE)
-    agent = await attested(served)
-    await demand(served)
-    await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=CHANGED))
-    await until(lambda: state_of(served) == FAILED)
-    finding = recorded(served).findings[0]
+async def test_a_changed_register_fails_and_quarantines_with_evidence(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program", on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE)
+    agent = await connect_attested_agent(controller)
+    await request_attestation(controller)
+    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+    await until(lambda: attestation_state(controller) == FAILED)
+    finding = get_attestation(controller).findings[0]
     assert (finding.register, finding.reason) == ("program", attestation_pb2.FINDING_REASON_BASELINE_MISMATCH)
     assert finding.parts[0].name == "main.py"
     assert finding.parts[0].digest == f"sha256:{CHANGED.hex()}"
-    lived = served.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
+    lived = controller.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
     assert (lived.phase, lived.requires_attestation) == (QUARANTINED, True)
     assert lived.reason == "attestation failed: program BASELINE_MISMATCH"
-    assert "; the node is quarantined" in refusals(served)[-1].message
+    assert "; the node is quarantined" in audited_denials(controller)[-1].message
 
 
-async def test_different_attester_key_fails(served: Controller) -> None:
-    await expect(served, "program")
-    agent = await attested(served)
-    await demand(served)
+async def test_different_attester_key_fails(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = await connect_attested_agent(controller)
+    await request_attestation(controller)
     other = Ed25519Signer.generate()
-    await agent.say(attestation=said_by(agent, await challenge_to(agent), key=other))
-    await until(lambda: state_of(served) == FAILED)
-    assert recorded(served).reason == "OTHER_KEY"
+    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), key=other))
+    await until(lambda: attestation_state(controller) == FAILED)
+    assert get_attestation(controller).reason == "OTHER_KEY"
 
 
 @pytest.mark.parametrize("wrong", ["signature", "run", "node", "nonce", "parts", "scheme"])
-async def test_invalid_statement_is_rejected_and_audited(served: Controller, wrong: str) -> None:
-    await expect(served, "program")
-    agent = ScriptedAgent(served)
+async def test_invalid_statement_is_rejected_and_audited(controller: Controller, wrong: str) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    nonce = await challenge_to(agent)
-    said = said_by(agent, nonce)
+    nonce = await receive_challenge(agent)
+    said = agent_statement(agent, nonce)
     match wrong:
         case "signature":
             said.signature = bytes(64)
         case "run":
-            said = statement(nonce, agent.node, agent.source, "another-run")
+            said = signed_statement(nonce, agent.node, agent.source, "another-run")
         case "node":
-            said = statement(nonce, "n2", agent.source, agent.run)
+            said = signed_statement(nonce, "n2", agent.source, agent.run)
         case "nonce":
-            said = said_by(agent, b"\x07" * 32)
+            said = agent_statement(agent, b"\x07" * 32)
         case "parts":
             said.registers[0].events[0].digest = CHANGED
         case "scheme":
             said.scheme = "tpm2"
     await agent.say(attestation=said)
     reasons = {"nonce": "UNSOLICITED", "parts": "PARTS_CONTRADICT", "scheme": "SCHEME_UNKNOWN"}
-    await until(lambda: refusals(served))
-    assert [each.reason for each in refusals(served)] == [reasons.get(wrong, "BAD_SIGNATURE")]
-    assert state_of(served) == 0
+    await until(lambda: audited_denials(controller))
+    assert [each.reason for each in audited_denials(controller)] == [reasons.get(wrong, "BAD_SIGNATURE")]
+    assert attestation_state(controller) == 0
     if wrong == "nonce":
         # A statement that answers nothing uses up nothing.
-        await agent.say(attestation=said_by(agent, nonce))
-        await until(lambda: state_of(served) == VERIFIED)
+        await agent.say(attestation=agent_statement(agent, nonce))
+        await until(lambda: attestation_state(controller) == VERIFIED)
 
 
-async def test_replayed_statement_is_rejected(served: Controller) -> None:
-    await expect(served, "program")
-    agent = ScriptedAgent(served)
+async def test_replayed_statement_is_rejected(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    said = said_by(agent, await challenge_to(agent))
+    said = agent_statement(agent, await receive_challenge(agent))
     await agent.say(attestation=said)
     await agent.say(attestation=said)
-    await until(lambda: refusals(served))
-    assert [each.reason for each in refusals(served)] == ["REPLAYED"]
-    assert state_of(served) == VERIFIED
+    await until(lambda: audited_denials(controller))
+    assert [each.reason for each in audited_denials(controller)] == ["REPLAYED"]
+    assert attestation_state(controller) == VERIFIED
 
 
-async def test_statement_for_an_earlier_link_is_rejected(served: Controller) -> None:
-    await expect(served, "program")
-    first = ScriptedAgent(served)
+async def test_statement_for_an_earlier_link_is_rejected(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    first = ScriptedAgent(controller)
     await first.greet()
-    said = said_by(first, await challenge_to(first))
-    second = ScriptedAgent(served, run=first.run)
+    said = agent_statement(first, await receive_challenge(first))
+    second = ScriptedAgent(controller, run=first.run)
     await second.greet()
-    await challenge_to(second)
+    await receive_challenge(second)
     await second.say(attestation=said)
-    await until(lambda: refusals(served))
-    assert [each.reason for each in refusals(served)] == ["LATE"]
-    assert state_of(served) == 0
+    await until(lambda: audited_denials(controller))
+    assert [each.reason for each in audited_denials(controller)] == ["LATE"]
+    assert attestation_state(controller) == 0
 
 
-async def test_flood_of_rejected_statements_is_audited_once(served: Controller) -> None:
-    await expect(served, "program")
-    agent = ScriptedAgent(served)
+async def test_flood_of_rejected_statements_is_audited_once(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    await challenge_to(agent)
+    await receive_challenge(agent)
     for number in range(200):
-        await agent.say(attestation=said_by(agent, number.to_bytes(32, "big")))
+        await agent.say(attestation=agent_statement(agent, number.to_bytes(32, "big")))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    await until(lambda: refusals(served))
-    assert len(refusals(served)) == 1
+    await until(lambda: audited_denials(controller))
+    assert len(audited_denials(controller)) == 1
 
 
-async def test_a_node_that_does_not_answer_is_unknown(directory: Directory) -> None:
+async def test_a_node_that_does_not_answer_is_unknown(directory: ControllerDirectory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
-        await expect(served, "program")
+        await set_attestation_policy(served, "program")
         agent = ScriptedAgent(served)
         await agent.greet()
-        nonce = await challenge_to(agent)
+        nonce = await receive_challenge(agent)
         # Without a heartbeat, the link would time out together with the challenge.
         await served.clock.advance(seconds=CHALLENGE_TTL_S / 2)
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-        await until(lambda: state_of(served) == UNKNOWN)
-        assert recorded(served).reason == "NO_ANSWER"
+        await until(lambda: attestation_state(served) == UNKNOWN)
+        assert get_attestation(served).reason == "NO_ANSWER"
         await served.clock.advance(seconds=3)
-        await agent.say(attestation=said_by(agent, nonce))
-        await until(lambda: refusals(served))
-        assert [each.reason for each in refusals(served)] == ["LATE"]
+        await agent.say(attestation=agent_statement(agent, nonce))
+        await until(lambda: audited_denials(served))
+        assert [each.reason for each in audited_denials(served)] == ["LATE"]
 
 
-async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Controller) -> None:
-    await expect(served, "program")
-    agent = ScriptedAgent(served)
+async def test_a_locked_node_is_challenged_once_it_is_reconciled(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    agent = ScriptedAgent(controller)
     await agent.greet(oldest_report=1, backlog_reports=1)
     report = nodelink_pb2.Report()
     report.actual_state.components.add(name="app", version="1.0")
@@ -231,79 +231,81 @@ async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Control
     assert kinds.index("lock_released") < kinds.index("attestation_challenge")
 
 
-async def test_a_node_attests_through_a_relay(served: Controller) -> None:
-    await expect(served, "program")
-    relay = ScriptedRelay(served)
+async def test_a_node_attests_through_a_relay(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program")
+    relay = ScriptedRelay(controller)
     await relay.greet()
     await relay.bring(1, "n1", run="r-1")
     frame = (await relay.hear_node(1)).response
     nonce = frame.attestation_challenge.nonce
-    await relay.request(1, attestation=statement(nonce, "n1", "s-n1", "r-1"))
-    await until(lambda: state_of(served) == VERIFIED)
+    await relay.request(1, attestation=signed_statement(nonce, "n1", "s-n1", "r-1"))
+    await until(lambda: attestation_state(controller) == VERIFIED)
 
 
-async def test_verification_expires(served: Controller) -> None:
-    await expect(served, "program", interval=Duration(seconds=10), max_age=Duration(seconds=20))
-    agent = await attested(served)
+async def test_verification_expires(controller: Controller) -> None:
+    await set_attestation_policy(controller, "program", interval=Duration(seconds=10), max_age=Duration(seconds=20))
+    agent = await connect_attested_agent(controller)
     agent.vanish()
-    later = recorded(served)
+    later = get_attestation(controller)
     later.expire_time.CopyFrom(later.last_verified_time)
-    await served.submit(
+    await controller.submit(
         lambda proposal: proposal.write(ROOT, "nodes/n1", ATTESTATION, later, principal="controller:test")
     )
-    await until(lambda: state_of(served) == EXPIRED)
-    assert recorded(served).reason == "TOO_OLD"
-    assert recorded(served).previous_state == VERIFIED
+    await until(lambda: attestation_state(controller) == EXPIRED)
+    assert get_attestation(controller).reason == "TOO_OLD"
+    assert get_attestation(controller).previous_state == VERIFIED
 
 
 async def test_temporary_clock_jump_does_not_expire_a_verification(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await expect(served, "program")
-    await attested(served)
-    await until(lambda: state_of(served) == VERIFIED)
+    await set_attestation_policy(controller, "program")
+    await connect_attested_agent(controller)
+    await until(lambda: attestation_state(controller) == VERIFIED)
     true_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: true_ns() + 86_400_000_000_000)
-    sweep = Mock(wraps=served.replica.steady_clock.has_recovered)
-    monkeypatch.setattr(served.replica.steady_clock, "has_recovered", sweep)
+    sweep = Mock(wraps=controller.replica.steady_clock.has_recovered)
+    monkeypatch.setattr(controller.replica.steady_clock, "has_recovered", sweep)
     await until(lambda: sweep.call_count > 2)
-    assert state_of(served) == VERIFIED
+    assert attestation_state(controller) == VERIFIED
 
 
-async def test_measurements_accepted_by_digest_pass_verification(directory: Directory) -> None:
+async def test_measurements_accepted_by_digest_pass_verification(directory: ControllerDirectory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
-        await expect(served, "program")
-        agent = await attested(served)
-        await demand(served)
-        await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=CHANGED))
-        await until(lambda: state_of(served) == FAILED)
+        await set_attestation_policy(served, "program")
+        agent = await connect_attested_agent(served)
+        await request_attestation(served)
+        await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+        await until(lambda: attestation_state(served) == FAILED)
         await served.stub.AcceptMeasurements(
             attestation_pb2.AcceptMeasurementsRequest(
-                name="nodes/n1", measurements_digest=recorded(served).measurements_digest, reason="the new release"
+                name="nodes/n1",
+                measurements_digest=get_attestation(served).measurements_digest,
+                reason="the new release",
             )
         )
-        await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=CHANGED))
-        await until(lambda: state_of(served) == VERIFIED)
+        await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+        await until(lambda: attestation_state(served) == VERIFIED)
 
 
 async def test_real_agent_attests_and_a_missing_measured_file_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "policy.json"
     file.write_text("{}")
-    directory = Directory(tmp_path / "controller", enrollment="open")
+    directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served:
-        await expect(served, "agent.program", "files", "packages")
+        await set_attestation_policy(served, "agent.program", "files", "packages")
         async with running_agent(tmp_path / "agent", served.address, measured_files=(str(file),)):
-            await until(lambda: state_of(served, NODE) == VERIFIED)
-            named = {each.register for each in recorded(served, NODE).registers}
+            await until(lambda: attestation_state(served, NODE) == VERIFIED)
+            named = {each.register for each in get_attestation(served, NODE).registers}
             assert named >= {"agent.program", "boot.id", "configuration", "files", "packages"}
             file.write_text('{"changed": true}')
-            await demand(served, NODE)
-            await until(lambda: state_of(served, NODE) == FAILED)
-            assert [each.name for each in recorded(served, NODE).findings[0].parts] == [str(file)]
+            await request_attestation(served, NODE)
+            await until(lambda: attestation_state(served, NODE) == FAILED)
+            assert [each.name for each in get_attestation(served, NODE).findings[0].parts] == [str(file)]
             file.write_text("{}")
-            await demand(served, NODE)
-            await until(lambda: state_of(served, NODE) == VERIFIED)
+            await request_attestation(served, NODE)
+            await until(lambda: attestation_state(served, NODE) == VERIFIED)
 
 
 async def test_packages_register_does_not_depend_on_the_running_kernel(
@@ -311,16 +313,16 @@ async def test_packages_register_does_not_depend_on_the_running_kernel(
 ) -> None:
     packages = Packages((DebianPackage("oak", "amd64", "1"),), running_kernel="6.1.0-17-amd64")
     monkeypatch.setattr(SyntheticHost, "packages", lambda _: packages)
-    async with Directory(tmp_path / "controller", enrollment="open").served() as served:
-        await expect(served, "packages")
+    async with ControllerDirectory(tmp_path / "controller", enrollment="open").served() as served:
+        await set_attestation_policy(served, "packages")
         async with running_agent(tmp_path / "agent", served.address):
-            await until(lambda: state_of(served, NODE) == VERIFIED)
+            await until(lambda: attestation_state(served, NODE) == VERIFIED)
             rebooted = replace(packages, running_kernel="6.1.0-18-amd64")
 
             packages = replace(packages, debian=(DebianPackage("oak", "amd64", "2"),))
-            await demand(served, NODE)
-            await until(lambda: state_of(served, NODE) == FAILED)
+            await request_attestation(served, NODE)
+            await until(lambda: attestation_state(served, NODE) == FAILED)
 
             packages = rebooted
-            await demand(served, NODE)
-            await until(lambda: state_of(served, NODE) == VERIFIED)
+            await request_attestation(served, NODE)
+            await until(lambda: attestation_state(served, NODE) == VERIFIED)

@@ -19,7 +19,7 @@ from souverix.v1.attestation_pb2 import BOOT_LOG_STATE_MISSING, MeasuredBoot
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import build_verified_artifact
-from tests.unit.controller.nodelink.drift_steps import write
+from tests.unit.controller.nodelink.drift_steps import write_records
 from tests.unit.tpm.real_boots import read_boot
 
 UNCOVERED_WITH_GRUB = ("firmware", "initrd", "kernel command line", "root file system")
@@ -33,7 +33,7 @@ async def release(controller: Controller, name: str, *, is_unified: bool = False
     spec.measurements.kernels.add(digest=kernel, embeds_initrd=is_unified, embeds_command_line=is_unified)
     for loader in loaders:
         spec.measurements.boot_loaders.add(digest=loader)
-    await write(controller, f"artifacts/{name}", **build_verified_artifact(controller.state, ROOT, spec))
+    await write_records(controller, f"artifacts/{name}", **build_verified_artifact(controller.state, ROOT, spec))
     return boot
 
 
@@ -44,48 +44,48 @@ def appraise(controller: Controller, boot: MeasuredBoot, rule: str = KERNEL) -> 
 
 @pytest.mark.parametrize(("rule", "required_pcrs"), [(SECURE_BOOT, {7}), (KERNEL, {4, 7})])
 async def test_rule_requires_exactly_the_pcrs_that_it_reads(
-    served: Controller, rule: str, required_pcrs: set[int]
+    controller: Controller, rule: str, required_pcrs: set[int]
 ) -> None:
-    await release(served, "debian12-grub")
+    await release(controller, "debian12-grub")
     log, values = read_boot("debian12-grub")
     for pcr in range(len(values)):
         boot = replay(log, [*values[:pcr], b"\1" * 32, *values[pcr + 1 :]])
-        failures = [finding.register for finding in appraise(served, boot, rule).findings]
+        failures = [finding.register for finding in appraise(controller, boot, rule).findings]
         assert failures == ([BOOT_LOG] if pcr in required_pcrs else [])
         assert f"PCR {pcr}" in boot.message
 
 
-async def test_grub_verdict_states_that_initrd_and_command_line_are_not_covered(served: Controller) -> None:
-    await release(served, "debian12-grub")
-    verdict = appraise(served, replay(*read_boot("debian12-grub-other-initrd")))
+async def test_grub_verdict_states_that_initrd_and_command_line_are_not_covered(controller: Controller) -> None:
+    await release(controller, "debian12-grub")
+    verdict = appraise(controller, replay(*read_boot("debian12-grub-other-initrd")))
     assert (verdict.findings, verdict.uncovered_parts) == ((), UNCOVERED_WITH_GRUB)
 
 
-async def test_unified_image_covers_initrd_and_command_line_under_the_kernel_rule(served: Controller) -> None:
-    boot = await release(served, "debian13-uki", is_unified=True)
-    assert appraise(served, boot).uncovered_parts == (
+async def test_unified_image_covers_initrd_and_command_line_under_the_kernel_rule(controller: Controller) -> None:
+    boot = await release(controller, "debian13-uki", is_unified=True)
+    assert appraise(controller, boot).uncovered_parts == (
         "firmware",
         "boot-time additions to the kernel image",
         "root file system",
     )
-    assert {"kernel", *UNCOVERED_WITH_GRUB} < set(appraise(served, boot, SECURE_BOOT).uncovered_parts)
+    assert {"kernel", *UNCOVERED_WITH_GRUB} < set(appraise(controller, boot, SECURE_BOOT).uncovered_parts)
 
 
-async def test_measuring_a_unified_image_does_not_improve_a_grub_verdict(served: Controller) -> None:
-    image = (await release(served, "debian13-uki", is_unified=True)).programs[-1]
-    boot = await release(served, "debian13-grub")
+async def test_measuring_a_unified_image_does_not_improve_a_grub_verdict(controller: Controller) -> None:
+    image = (await release(controller, "debian13-uki", is_unified=True)).programs[-1]
+    boot = await release(controller, "debian13-grub")
     *loaders, kernel = boot.programs
     for kernels in ((kernel, image), (image, kernel)):
         boot.programs[:] = [*loaders, *kernels]
-        assert appraise(served, boot).uncovered_parts == UNCOVERED_WITH_GRUB
+        assert appraise(controller, boot).uncovered_parts == UNCOVERED_WITH_GRUB
 
 
-async def test_undeclared_program_is_shown_with_its_unverified_path(served: Controller) -> None:
-    [finding] = appraise(served, replay(*read_boot("debian13-grub"))).findings
+async def test_undeclared_program_is_shown_with_its_unverified_path(controller: Controller) -> None:
+    [finding] = appraise(controller, replay(*read_boot("debian13-grub"))).findings
     assert finding.message.endswith(r"(unverified path: \EFI\debian\shimx64.efi)")
 
 
-async def test_missing_log_advises_enabling_secure_boot(served: Controller) -> None:
+async def test_missing_log_advises_enabling_secure_boot(controller: Controller) -> None:
     """With GRUB 2.06-13+deb12u2 under OVMF, Linux has no boot log unless Secure Boot is enabled."""
-    [finding] = appraise(served, MeasuredBoot(log_state=BOOT_LOG_STATE_MISSING)).findings
+    [finding] = appraise(controller, MeasuredBoot(log_state=BOOT_LOG_STATE_MISSING)).findings
     assert "check that Secure Boot is enabled" in finding.message

@@ -12,11 +12,18 @@ from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import asking, deliveries, issue, reached, read, result
+from tests.unit.controller.nodelink.command_steps import (
+    command_request,
+    get_command,
+    issue_command,
+    list_deliveries,
+    success_result,
+    wait_for_delivery,
+)
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
@@ -25,33 +32,35 @@ INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
 AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
 
 
-async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(directory: Directory) -> None:
+async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(
+    directory: ControllerDirectory,
+) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         agent = ScriptedAgent(first)
         await agent.greet()
-        once = await issue(first, "n1", semantics=AT_MOST_ONCE)
-        more = await issue(first, "n1")
+        once = await issue_command(first, "n1", semantics=AT_MOST_ONCE)
+        more = await issue_command(first, "n1")
         for _ in range(2):
             await agent.hear("command")
     async with directory.served() as second:
-        delivery = await reached(second, once.name, INDETERMINATE)
+        delivery = await wait_for_delivery(second, once.name, INDETERMINATE)
         assert (delivery.reason, delivery.attempts) == ("LEADER_CHANGED", 1)
         agent = ScriptedAgent(second)
         await agent.greet()
         frame = await agent.hear("command")
         assert (frame.command.command_id, frame.command.attempt) == (more.id, 2)
-        await agent.say(result=result(once.id, pong="after all"))
+        await agent.say(result=success_result(once.id, pong="after all"))
         await agent.hear("result_ack")
-        delivery = (await deliveries(second, once.name))[0]
+        delivery = (await list_deliveries(second, once.name))[0]
         assert (delivery.state, delivery.late_result) == (command_pb2.DELIVERY_STATE_SUCCEEDED, True)
         assert (delivery.reason, delivery.attempts) == ("", 1)
 
 
-async def test_queued_commands_survive_failover(directory: Directory) -> None:
+async def test_queued_commands_survive_failover(directory: ControllerDirectory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
-        command = await issue(first, "n1", semantics=AT_MOST_ONCE)
+        command = await issue_command(first, "n1", semantics=AT_MOST_ONCE)
         await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     async with directory.served() as second:
         agent = ScriptedAgent(second)
@@ -60,66 +69,66 @@ async def test_queued_commands_survive_failover(directory: Directory) -> None:
         assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
 
 
-async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    command = await issue(served, "n1")
+    command = await issue_command(controller, "n1")
     await agent.hear("command")
-    await served.declare("another-domain")
+    await controller.declare("another-domain")
     for ping_ms in range(100):
-        await served.clock.advance(seconds=2)
+        await controller.clock.advance(seconds=2)
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         await agent.hear("heartbeat_ack")
-    (delivery,) = await deliveries(served, command.name)
+    (delivery,) = await list_deliveries(controller, command.name)
     assert (delivery.state, delivery.attempts) == (DISPATCHED, 1)
 
 
-async def test_standby_rejects_commands(directory: Directory) -> None:
+async def test_standby_rejects_commands(directory: ControllerDirectory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
-        code, info, _ = await refusal(standby.stub.IssueCommand(asking("n1")))
+        code, info, _ = await expect_rpc_error(standby.stub.IssueCommand(command_request("n1")))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
 
 
-async def known_key(served: Controller) -> None:
+async def known_key(controller: Controller) -> None:
     """Has the node's key pinned, so that its next handshake writes nothing."""
-    first = ScriptedAgent(served)
+    first = ScriptedAgent(controller)
     await first.greet()
     first.vanish()
-    await until(lambda: served.host.node_links.links.get("n1") is None)
+    await until(lambda: controller.host.node_links.links.get("n1") is None)
 
 
-async def test_nothing_is_sent_before_its_commit_is_durable(served: Controller) -> None:
-    await known_key(served)
-    command = await issue(served, "n1", semantics=AT_MOST_ONCE)
-    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
-    log, durable, append = served.replica.log, asyncio.Event(), served.replica.log.append
+async def test_nothing_is_sent_before_its_commit_is_durable(controller: Controller) -> None:
+    await known_key(controller)
+    command = await issue_command(controller, "n1", semantics=AT_MOST_ONCE)
+    await until(lambda: controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
+    log, durable, append = controller.replica.log, asyncio.Event(), controller.replica.log.append
 
     async def held_append(*given: Any) -> Any:
         await durable.wait()
         return await append(*given)
 
     log.append = held_append  # type: ignore[method-assign, assignment]
-    agent = ScriptedAgent(served)
+    agent = ScriptedAgent(controller)
     await agent.greet()
     await agent.report_version(1, "1.0")
     for ping_ms in range(10):
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
-        await served.clock.advance(seconds=0.02)
-    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
+        await controller.clock.advance(seconds=0.02)
+    assert controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
     kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}
     assert kinds == {"command", "report_ack"}
-    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
+    assert controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
-async def test_log_outage_delays_reports_and_commands_without_losing_any(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_log_outage_delays_reports_and_commands_without_losing_any(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    command = await issue(served, "n1")
+    command = await issue_command(controller, "n1")
     await agent.hear("command")
-    log, append = served.replica.log, served.replica.log.append
+    log, append = controller.replica.log, controller.replica.log.append
     refused: list[Any] = []
 
     async def unavailable_twice(*given: Any) -> Any:
@@ -130,10 +139,10 @@ async def test_log_outage_delays_reports_and_commands_without_losing_any(served:
 
     log.append = unavailable_twice  # type: ignore[method-assign, assignment]
     await agent.report_version(1, "1.0")
-    await agent.say(result=result(command.id))
+    await agent.say(result=success_result(command.id))
     kinds: set[str] = set()
     while len(kinds) < 2:
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
         kinds |= {(await agent.hear()).WhichOneof("kind")} - {"heartbeat_ack"}
     assert kinds == {"report_ack", "result_ack"}
-    assert (await read(served, command.name)).done
+    assert (await get_command(controller, command.name)).done

@@ -9,43 +9,49 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import SUCCEEDED, deliveries, issue, reached, result
+from tests.unit.controller.nodelink.command_steps import (
+    SUCCEEDED,
+    issue_command,
+    list_deliveries,
+    success_result,
+    wait_for_delivery,
+)
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
-async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    command = await issue(served, "n1")
+    command = await issue_command(controller, "n1")
     await agent.hear("command")
-    await agent.say(result=result(command.id, level=float("nan"), port=1))
-    await reached(served, command.name, SUCCEEDED)
-    write = served.replica.state.winner(get_delivery_key(DeliveryTarget(ROOT, command.id, "n1")))
+    await agent.say(result=success_result(command.id, level=float("nan"), port=1))
+    await wait_for_delivery(controller, command.name, SUCCEEDED)
+    write = controller.replica.state.winner(get_delivery_key(DeliveryTarget(ROOT, command.id, "n1")))
     assert write is not None
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 
 
-async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_a_result_of_an_unknown_command_is_not_acknowledged(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    await agent.say(result=result("0" * 32))
-    command = await issue(served, "n1")
-    await agent.say(result=result(command.id))
+    await agent.say(result=success_result("0" * 32))
+    command = await issue_command(controller, "n1")
+    await agent.say(result=success_result(command.id))
     assert (await agent.hear("result_ack")).result_ack.command_id == command.id
 
 
-async def test_node_cannot_send_results_for_another_node(served: Controller) -> None:
-    await served.create_node("n2")
-    agent, other = ScriptedAgent(served), ScriptedAgent(served, "n2")
+async def test_node_cannot_send_results_for_another_node(controller: Controller) -> None:
+    await controller.create_node("n2")
+    agent, other = ScriptedAgent(controller), ScriptedAgent(controller, "n2")
     await agent.greet()
     await other.greet()
-    command = await issue(served, "n1")
+    command = await issue_command(controller, "n1")
     await agent.hear("command")
-    await other.say(result=result(command.id))
+    await other.say(result=success_result(command.id))
     await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
-    assert (await deliveries(served, command.name))[0].state == DISPATCHED
-    assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None
+    assert (await list_deliveries(controller, command.name))[0].state == DISPATCHED
+    assert controller.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None

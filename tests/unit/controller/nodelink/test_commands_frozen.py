@@ -16,7 +16,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import PENDING, issue
+from tests.unit.controller.nodelink.command_steps import PENDING, issue_command
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 
@@ -27,7 +27,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
         command_pb2.Action(run_script=command_pb2.RunScript(script="clean")),
     ],
 )
-async def test_mutating_actions_wait_until_the_freeze_ends(served: Controller, action: command_pb2.Action) -> None:
+async def test_mutating_actions_wait_until_the_freeze_ends(controller: Controller, action: command_pb2.Action) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
     # The emergency of somebody who has a role only below the root.
@@ -44,46 +44,46 @@ async def test_mutating_actions_wait_until_the_freeze_ends(served: Controller, a
         proposal.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
         proposal.write(ROOT, "commands/local", COMMAND, local, principal="user:bob")
 
-    await served.submit(declare)
-    agent = ScriptedAgent(served)
+    await controller.submit(declare)
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    waiting = await issue(served, "n1", action=action)
-    ping = await issue(served, "n1")
+    waiting = await issue_command(controller, "n1", action=action)
+    ping = await issue_command(controller, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
     for command_id in (waiting.id, "local"):
-        delivery = served.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
+        delivery = controller.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
 
 
-async def set_root(served: Controller, **fields: Any) -> None:
+async def set_root(controller: Controller, **fields: Any) -> None:
     spec = domain_pb2.DomainSpec(**fields)
-    await served.submit(lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice"))
+    await controller.submit(lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice"))
 
 
-async def test_restart_does_not_wait_for_a_maintenance_window(served: Controller) -> None:
-    await set_root(served, constraints={"maintenance_window": "never"})
-    agent = ScriptedAgent(served)
+async def test_restart_does_not_wait_for_a_maintenance_window(controller: Controller) -> None:
+    await set_root(controller, constraints={"maintenance_window": "never"})
+    agent = ScriptedAgent(controller)
     await agent.greet()
-    apply = await issue(served, "n1", action=command_pb2.Action(apply_desired_state={}))
-    restart = await issue(served, "n1", action=command_pb2.Action(restart={}))
+    apply = await issue_command(controller, "n1", action=command_pb2.Action(apply_desired_state={}))
+    restart = await issue_command(controller, "n1", action=command_pb2.Action(restart={}))
     assert (await agent.hear("command")).command.command_id == restart.id
-    assert served.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
+    assert controller.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
 async def test_decommissioning_step_continues_when_the_freeze_ends(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliverer, "PERMISSION_RECHECK_MS", 50)
     closed = {"maintenance_window": "never"}
-    await set_root(served, constraints=closed, freezes=[{"end_time": timestamp(2**41)}])
-    agent = ScriptedAgent(served)
+    await set_root(controller, constraints=closed, freezes=[{"end_time": timestamp(2**41)}])
+    agent = ScriptedAgent(controller)
     await agent.greet()
     moved = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
     step = build_step_command("n1", moved, 0, "global-control", wall_clock_ms())
     subject = f"commands/{step.command_id}"
-    await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
-    ping = await issue(served, "n1")
+    await controller.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
+    ping = await issue_command(controller, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
-    assert served.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
-    await set_root(served, constraints=closed)
+    assert controller.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
+    await set_root(controller, constraints=closed)
     assert (await agent.hear("command")).command.command_id == step.command_id

@@ -21,7 +21,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import connectivity_pb2, reconnect_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory, key_of
+from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory, agent_signing_key
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
@@ -32,87 +32,87 @@ COPIED = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED
 
 
 @pytest.fixture
-async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
-    directory = Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.2)
+async def controller(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
+    directory = ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.2)
     async with directory.served() as controller:
         await controller.create_node("n1")
         yield controller
 
 
 @pytest.fixture
-async def relay(served: Controller) -> ScriptedRelay:
-    relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
+async def relay(controller: Controller) -> ScriptedRelay:
+    relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
     await relay.greet()
     return relay
 
 
-def incident(served: Controller, domain: str = ROOT) -> Any:
-    return served.body(domain, "nodes/n1", RECONNECT_INCIDENT)
+def incident(controller: Controller, domain: str = ROOT) -> Any:
+    return controller.body(domain, "nodes/n1", RECONNECT_INCIDENT)
 
 
 async def test_second_key_with_the_same_certificate_is_reported_while_the_first_is_connected(
-    served: Controller, own: Credentials, relay: ScriptedRelay
+    controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
-    first = ScriptedAgent(served, shown=own)
+    first = ScriptedAgent(controller, shown=own)
     await first.greet()
-    link = served.host.node_links.links.get("n1")
+    link = controller.host.node_links.links.get("n1")
     assert link is not None
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await first.hear("heartbeat_ack")
-    refused = await relay.bring(0, "n1", key=key_of("thief"), vouching=own)
+    refused = await relay.bring(0, "n1", key=agent_signing_key("thief"), vouching=own)
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
-    found = await until(lambda: incident(served))
+    found = await until(lambda: incident(controller))
     assert (found.kind, found.reason, found.relay) == (COPIED, "ANOTHER_KEY", "relay-1")
     assert found.linked_source == link.peer
     assert found.source.endswith("relay:relay-1")
     assert found.certificate == fingerprint(own.leaf)
-    assert served.host.node_links.links.get("n1") is link
+    assert controller.host.node_links.links.get("n1") is link
 
 
 async def test_duplicate_is_reported_across_relayed_and_direct_connections(
-    served: Controller, own: Credentials, relay: ScriptedRelay
+    controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     """The linked one is heard in its relay's batches only."""
     assert (await relay.bring(0, "n1", "s1", vouching=own)).HasField("welcome")
-    copy = await ScriptedAgent(served, shown=own).greet()
+    copy = await ScriptedAgent(controller, shown=own).greet()
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
     number = 0
-    while incident(served) is None:
+    while incident(controller) is None:
         number += 1
         await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=number, nodes=[0]))
         assert (await relay.hear_kind("heartbeats")).number == number
-    found = incident(served)
+    found = incident(controller)
     assert found.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
     assert found.linked_source.endswith("relay:relay-1")
     assert (found.relay, found.certificate) == ("", fingerprint(own.leaf))
-    link = served.host.node_links.links.get("n1")
+    link = controller.host.node_links.links.get("n1")
     assert link is not None
     assert link.relay == "relay-1"
 
 
 async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_responds(
-    served: Controller, own: Credentials, relay: ScriptedRelay
+    controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
-    first = ScriptedAgent(served, shown=own)
+    first = ScriptedAgent(controller, shown=own)
     await first.greet()
     copy = await relay.bring(0, "n1", "s1", vouching=own)
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    found = await until(lambda: incident(served))
+    found = await until(lambda: incident(controller))
     assert (found.kind, found.relay) == (reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT, "relay-1")
 
 
 # At two controllers.
 
 
-async def live_in_the_zone(served: Controller, run: str = "true") -> None:
+async def live_in_the_zone(controller: Controller, run: str = "true") -> None:
     """The node lives in a zone with a controller of its own, where a run of its agent is linked."""
     state = connectivity_pb2.LinkState(mode=LIVE, run=run)
 
     def decide(proposal: Proposal) -> None:
         proposal.write(ZONE, "nodes/n1", LINK_STATE, state, principal="user:test")
 
-    await served.submit(decide)
+    await controller.submit(decide)
 
 
 @pytest.fixture
@@ -121,7 +121,7 @@ async def zone(
 ) -> AsyncIterator[Controller]:
     """The root's controller, where a node of the zone strays to; sightings count at once."""
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 0.0)
-    async with Directory(tmp_path / "above", certificate_tree).served() as controller:
+    async with ControllerDirectory(tmp_path / "above", certificate_tree).served() as controller:
         await controller.declare("region-a")
         await controller.declare(ZONE, "region-a", controller=f"{ZONE}-control")
         await controller.state_authority(ZONE)
@@ -130,9 +130,9 @@ async def zone(
         yield controller
 
 
-async def stray(served: Controller, run: str) -> None:
-    own = served.leaf(Kind.NODE, "n1", ZONE)
-    refused = await ScriptedAgent(served, run=run, shown=own).greet()
+async def stray(controller: Controller, run: str) -> None:
+    own = controller.leaf(Kind.NODE, "n1", ZONE)
+    refused = await ScriptedAgent(controller, run=run, shown=own).greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 

@@ -17,8 +17,8 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import until
 
 
-async def get_challenge_fence(served: Controller, reported: Fence | None = None) -> Fence:
-    agent = ScriptedAgent(served)
+async def get_challenge_fence(controller: Controller, reported: Fence | None = None) -> Fence:
+    agent = ScriptedAgent(controller)
     await agent.say(hello=agent.hello(highest_fence=reported))
     response = await agent.hear()
     agent.call.cancel()
@@ -33,11 +33,11 @@ def sign_higher_fence(signer: Signer, domain: str = ROOT, controller: str = CONT
     return fence
 
 
-async def test_replayed_modified_and_foreign_fences_have_no_effect(served: Controller) -> None:
-    earlier = await get_challenge_fence(served)
-    await served.log.leases[-1].release()
-    await until(lambda: served.host.node_links.link_manager.is_serving)
-    current, signer = await get_challenge_fence(served), served.replica.signer
+async def test_replayed_modified_and_foreign_fences_have_no_effect(controller: Controller) -> None:
+    earlier = await get_challenge_fence(controller)
+    await controller.log.leases[-1].release()
+    await until(lambda: controller.host.node_links.link_manager.is_serving)
+    current, signer = await get_challenge_fence(controller), controller.replica.signer
     assert current.fencing_token > earlier.fencing_token
     changes = [
         Fence(fencing_token=1000),
@@ -55,17 +55,17 @@ async def test_replayed_modified_and_foreign_fences_have_no_effect(served: Contr
         sign_higher_fence(signer, domain="other"),
         sign_higher_fence(signer, controller="other"),
     ):
-        assert await get_challenge_fence(served, fence) == current
+        assert await get_challenge_fence(controller, fence) == current
 
 
 async def test_deposed_leader_does_not_mistake_its_successors_fence_for_a_rollback(
-    served: Controller, clock: Clock
+    controller: Controller, clock: Clock
 ) -> None:
-    fence = sign_higher_fence(served.replica.signer)
+    fence = sign_higher_fence(controller.replica.signer)
 
-    with mock.patch.object(served.replica.log, "put_record", side_effect=Fenced("deposed")):
-        response = await ScriptedAgent(served).greet(highest_fence=fence)
+    with mock.patch.object(controller.replica.log, "put_record", side_effect=Fenced("deposed")):
+        response = await ScriptedAgent(controller).greet(highest_fence=fence)
         await clock.advance(seconds=1)
 
     assert response.goodbye.reason == LINK_END_BUSY
-    assert served.replica.incarnation == "1"
+    assert controller.replica.incarnation == "1"

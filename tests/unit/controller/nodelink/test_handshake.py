@@ -14,7 +14,7 @@ from federation.events.aspects import GENESIS
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, genesis_of
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, sign_test_genesis
 
 HELLO = nodelink_pb2.AgentHello(node="n1")
 
@@ -25,7 +25,11 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
     known = MemoryController("global-control", ROOT, root)
     known.submit(
         lambda p: p.write(
-            ROOT, f"domains/{ROOT}", GENESIS, genesis_of(root, "global-control", known.signer), principal="user:root"
+            ROOT,
+            f"domains/{ROOT}",
+            GENESIS,
+            sign_test_genesis(root, "global-control", known.signer),
+            principal="user:root",
         )
     )
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)

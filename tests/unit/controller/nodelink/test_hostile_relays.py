@@ -25,11 +25,11 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, issue, lasting, reached
-from tests.unit.controller.nodelink.real_agents import fact, give_way
-from tests.unit.node.made_up import NODE, command, running_agent
+from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, duration, issue_command, wait_for_delivery
+from tests.unit.controller.nodelink.real_agents import fact, transfer_leadership
+from tests.unit.node.made_up import NODE, command_frame, running_agent
 from tests.unit.node.scripted_controller import fence
 from tools.lab.waiting import until
 
@@ -42,21 +42,21 @@ FORGED = fence(epoch=1_000_000, controller=CONTROLLER)
 
 
 @pytest.fixture
-def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1)
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDirectory:
+    return ControllerDirectory(tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1)
 
 
 @pytest.fixture
-async def served(directory: Directory) -> AsyncIterator[Controller]:
+async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller]:
     async with directory.served() as controller:
         yield controller
 
 
 @asynccontextmanager
-async def thief(served: Controller, serve: Serve) -> AsyncIterator[str]:
+async def thief(controller: Controller, serve: Serve) -> AsyncIterator[str]:
     """Serves agents with a relay's certificate. Yields the address."""
-    assert served.certificates is not None
-    held = ReloadedCredentials(served.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
+    assert controller.certificates is not None
+    held = ReloadedCredentials(controller.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
     servicer: Any = type("Thief", (), {"Connect": staticmethod(serve)})
     server = grpc.aio.server()
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(servicer, server)
@@ -70,16 +70,16 @@ async def thief(served: Controller, serve: Serve) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def node(
-    served: Controller, path: Path, *addresses: str, direct: bool = True, **more: Any
+    controller: Controller, path: Path, *addresses: str, direct: bool = True, **more: Any
 ) -> AsyncIterator[Database]:
     """Runs the agent with a certificate. It dials `addresses` first, and then the controller if `direct`."""
-    assert served.certificates is not None
-    files = served.certificates.leaf(ROOT, Kind.NODE, NODE)
+    assert controller.certificates is not None
+    files = controller.certificates.leaf(ROOT, Kind.NODE, NODE)
     certificate = load_agent_certificate(files, NODE, [Kind.NODE])
     async with running_agent(
         path / "agent",
         *addresses,
-        *([served.address] if direct else []),
+        *([controller.address] if direct else []),
         dialler=new_dialler(certificate),
         credentials=certificate.current,
         **more,
@@ -87,9 +87,9 @@ async def node(
         yield database
 
 
-def carrying(served: Controller, change: Callable[[Request], list[Request]]) -> Serve:
+def tampering_relay(controller: Controller, change: Callable[[Request], list[Request]]) -> Serve:
     """Carries a stream to the controller, with `change` applied to the agent's frames."""
-    channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
+    channel = controller.channel_as(controller.leaf(Kind.RELAY, "relay-1"))
 
     async def serve(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         changed = (each async for request in requests for each in change(request))
@@ -99,13 +99,13 @@ def carrying(served: Controller, change: Callable[[Request], list[Request]]) -> 
     return serve
 
 
-async def answers_its_controller(served: Controller) -> None:
-    await until(lambda: fact(served, ACTUAL_STATE) is not None)
-    await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
+async def answers_its_controller(controller: Controller) -> None:
+    await until(lambda: fact(controller, ACTUAL_STATE) is not None)
+    await wait_for_delivery(controller, (await issue_command(controller, NODE)).name, SUCCEEDED, NODE)
 
 
 async def test_node_works_through_an_honest_relay(
-    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     nonces, linked = set[bytes](), list[str]()
@@ -114,28 +114,31 @@ async def test_node_works_through_an_honest_relay(
         nonces.add(request.heartbeat.nonce)
         return [request]
 
-    async with thief(served, carrying(served, note)) as relay, node(served, tmp_path, relay, on_linked=linked.append):
-        await answers_its_controller(served)
+    async with (
+        thief(controller, tampering_relay(controller, note)) as relay,
+        node(controller, tmp_path, relay, on_linked=linked.append),
+    ):
+        await answers_its_controller(controller)
         await until(lambda: len(nonces) > 3)  # Each answer makes the agent take a new one.
     assert linked == [relay]
 
 
-async def test_relay_cannot_impersonate_the_controller(served: Controller, tmp_path: Path) -> None:
+async def test_relay_cannot_impersonate_the_controller(controller: Controller, tmp_path: Path) -> None:
     async def play(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         await anext(requests)
         yield Response(fence=FORGED, welcome={"domain": "elsewhere"})
-        yield Response(fence=FORGED, command=command("forged"))
+        yield Response(fence=FORGED, command=command_frame("forged"))
 
     linked = list[str]()
-    async with thief(served, play) as relay, node(served, tmp_path, relay, on_linked=linked.append) as database:
+    async with thief(controller, play) as relay, node(controller, tmp_path, relay, on_linked=linked.append) as database:
         await until(lambda: linked)
-        assert linked == [served.address]
-        await answers_its_controller(served)
+        assert linked == [controller.address]
+        await answers_its_controller(controller)
         assert not database.rows("SELECT * FROM command WHERE command_id = 'forged'")
         assert database.node(NODE)["frames_refused"] == 1
 
 
-async def test_node_retains_reports_that_a_relay_has_buffered(served: Controller, tmp_path: Path) -> None:
+async def test_node_retains_reports_that_a_relay_has_buffered(controller: Controller, tmp_path: Path) -> None:
     batches: list[nodelink_pb2.ReplayChunk] = []
 
     async def keep(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
@@ -145,25 +148,25 @@ async def test_node_retains_reports_that_a_relay_has_buffered(served: Controller
         batches.append((await anext(requests)).replay_chunk)
         yield Response(fence=FORGED, report_ack={"sequence": len(batches[0].reports)})
 
-    link_manager = served.host.node_links.link_manager
+    link_manager = controller.host.node_links.link_manager
     journal, link_manager.journal = link_manager.journal, None  # The controller is away.
-    async with thief(served, keep) as relay, node(served, tmp_path, relay) as database:
+    async with thief(controller, keep) as relay, node(controller, tmp_path, relay) as database:
         await until(lambda: database.node(NODE)["frames_refused"])
         assert (batches[0].first_sequence, bool(batches[0].signature)) == (1, True)
         row = database.node(NODE)
         assert (row["acknowledged"], row["fence"], row["linked_program"]) == (0, None, None)
         link_manager.journal = journal
-        await answers_its_controller(served)
+        await answers_its_controller(controller)
 
 
 async def test_relay_cannot_keep_a_node_connected_by_answering_its_heartbeats(
-    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a relay would that is revoked while it carries the node."""
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     monkeypatch.setattr(link, "CONFIRMATION_TIMEOUT_S", 0.0)
     monkeypatch.setattr(link, "MAX_SILENCE_LIMIT_S", 2.0)
-    channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
+    channel = controller.channel_as(controller.leaf(Kind.RELAY, "relay-1"))
 
     async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
@@ -176,12 +179,12 @@ async def test_relay_cannot_keep_a_node_connected_by_answering_its_heartbeats(
             yield Response(heartbeat_ack={"ping_ms": beat.ping_ms, "nonce": beat.nonce})
 
     linked = list[str]()
-    async with thief(served, hold) as relay, node(served, tmp_path, relay, on_linked=linked.append):
-        await until(lambda: served.address in linked)
+    async with thief(controller, hold) as relay, node(controller, tmp_path, relay, on_linked=linked.append):
+        await until(lambda: controller.address in linked)
     assert linked[0] == relay
 
 
-def damaged(request: Request) -> list[Request]:
+def damage_request(request: Request) -> list[Request]:
     signed = Request.FromString(request.signed.frame)
     for frame in (request, signed):
         if frame.HasField("replay_chunk"):
@@ -192,22 +195,22 @@ def damaged(request: Request) -> list[Request]:
 
 
 async def test_relay_cannot_get_a_node_quarantined_by_corrupting_its_backlog(
-    served: Controller, tmp_path: Path
+    controller: Controller, tmp_path: Path
 ) -> None:
     async with running_agent(tmp_path / "agent", "127.0.0.1:1") as database:
         await until(lambda: database.rows("SELECT * FROM report"))
     linked = list[str]()
     async with (
-        thief(served, carrying(served, damaged)) as relay,
-        node(served, tmp_path, relay, on_linked=linked.append),
+        thief(controller, tampering_relay(controller, damage_request)) as relay,
+        node(controller, tmp_path, relay, on_linked=linked.append),
     ):
-        await until(lambda: served.address in linked or fact(served, RECONNECT_INCIDENT))
-        assert fact(served, RECONNECT_INCIDENT) is None
-        await answers_its_controller(served)
+        await until(lambda: controller.address in linked or fact(controller, RECONNECT_INCIDENT))
+        assert fact(controller, RECONNECT_INCIDENT) is None
+        await answers_its_controller(controller)
     assert linked[0] == relay
 
 
-async def test_a_relay_cannot_change_the_hello(served: Controller, tmp_path: Path) -> None:
+async def test_a_relay_cannot_change_the_hello(controller: Controller, tmp_path: Path) -> None:
     def changed(request: Request) -> list[Request]:
         if request.HasField("hello"):
             request.hello.agent_version = "from-the-relay"
@@ -215,16 +218,16 @@ async def test_a_relay_cannot_change_the_hello(served: Controller, tmp_path: Pat
 
     linked = list[str]()
     async with (
-        thief(served, carrying(served, changed)) as relay,
-        node(served, tmp_path, relay, on_linked=linked.append),
+        thief(controller, tampering_relay(controller, changed)) as relay,
+        node(controller, tmp_path, relay, on_linked=linked.append),
     ):
-        await answers_its_controller(served)
-    assert linked == [served.address]
+        await answers_its_controller(controller)
+    assert linked == [controller.address]
 
 
 @pytest.mark.parametrize("part", ["encryption_key", "voucher"])
 async def test_relay_cannot_tamper_with_part_of_the_proof(
-    served: Controller, tmp_path: Path, part: Literal["encryption_key", "voucher"]
+    controller: Controller, tmp_path: Path, part: Literal["encryption_key", "voucher"]
 ) -> None:
     def spoiled(request: Request) -> list[Request]:
         if request.HasField("proof"):
@@ -233,20 +236,23 @@ async def test_relay_cannot_tamper_with_part_of_the_proof(
 
     key, linked = b"k" * 32, list[str]()
     more: dict[str, Any] = {"encryption_key": lambda: key, "on_linked": linked.append}
-    async with node(served, tmp_path, **more):
-        await answers_its_controller(served)
-    async with thief(served, carrying(served, spoiled)) as relay, node(served, tmp_path, relay, **more):
+    async with node(controller, tmp_path, **more):
+        await answers_its_controller(controller)
+    async with (
+        thief(controller, tampering_relay(controller, spoiled)) as relay,
+        node(controller, tmp_path, relay, **more),
+    ):
         await until(lambda: len(linked) == 2)
-        assert fact(served, AGENT_KEY).encryption_key.public_key == key
-        assert fact(served, RECONNECT_INCIDENT) is None
+        assert fact(controller, AGENT_KEY).encryption_key.public_key == key
+        assert fact(controller, RECONNECT_INCIDENT) is None
 
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])
 async def test_command_that_a_relay_delays_past_expiry_does_not_run(
-    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirmation_interval_s: float
+    controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirmation_interval_s: float
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", confirmation_interval_s)
-    carry, results = carrying(served, lambda request: [request]), list[int]()
+    carry, results = tampering_relay(controller, lambda request: [request]), list[int]()
 
     async def noted(requests: AsyncIterator[Request]) -> AsyncIterator[Request]:
         async for request in requests:
@@ -262,47 +268,50 @@ async def test_command_that_a_relay_delays_past_expiry_does_not_run(
                 await asyncio.sleep(left_ms / 1000)
             yield frame
 
-    async with thief(served, hold) as relay, node(served, tmp_path, relay):
-        await answers_its_controller(served)
-        await issue(served, NODE, ttl=lasting(2))
+    async with thief(controller, hold) as relay, node(controller, tmp_path, relay):
+        await answers_its_controller(controller)
+        await issue_command(controller, NODE, ttl=duration(2))
         await until(lambda: len(results) > 1)
     assert results == [SUCCEEDED, EXPIRED]
 
 
 async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_leader(
-    served: Controller, directory: Directory, tmp_path: Path
+    controller: Controller, directory: ControllerDirectory, tmp_path: Path
 ) -> None:
     async with (
         directory.served("r2", standby=True) as second,
-        thief(served, carrying(served, lambda request: [request])) as to_first,
-        thief(second, carrying(second, lambda request: [request])) as to_second,
-        node(served, tmp_path, to_first, to_second),
+        thief(controller, tampering_relay(controller, lambda request: [request])) as to_first,
+        thief(second, tampering_relay(second, lambda request: [request])) as to_second,
+        node(controller, tmp_path, to_first, to_second),
     ):
-        await answers_its_controller(served)
-        await give_way(served, second)
+        await answers_its_controller(controller)
+        await transfer_leadership(controller, second)
         await answers_its_controller(second)
 
 
 async def test_seals_survive_controller_certificate_renewal_and_a_move(
-    served: Controller, tmp_path: Path, certificate_tree: CertificateTree
+    controller: Controller, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
-    assert served.host.authenticator is not None
-    held, linked, leaves = served.host.authenticator.credentials, list[str](), list[bytes]()
-    carry = carrying(served, lambda request: [request])
+    assert controller.host.authenticator is not None
+    held, linked, leaves = controller.host.authenticator.credentials, list[str](), list[bytes]()
+    carry = tampering_relay(controller, lambda request: [request])
 
     async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         async for frame in carry(requests, context):
             leaves.extend(frame.sealed.certificates[:1])
             yield frame
 
-    await served.declare("hall")
-    async with thief(served, note) as relay, node(served, tmp_path, relay, on_linked=linked.append, direct=False):
-        await answers_its_controller(served)
+    await controller.declare("hall")
+    async with (
+        thief(controller, note) as relay,
+        node(controller, tmp_path, relay, on_linked=linked.append, direct=False),
+    ):
+        await answers_its_controller(controller)
         certificate_tree.leaf(ROOT, Kind.CONTROLLER, CONTROLLER, into=held.files.certificate.parent)
         assert held.reload()
-        await answers_its_controller(served)
+        await answers_its_controller(controller)
         assert len(linked) == 1
-        await served.submit(lambda p: move_node(p, f"nodes/{NODE}", ROOT, "hall", principal="user:test"))
+        await controller.submit(lambda p: move_node(p, f"nodes/{NODE}", ROOT, "hall", principal="user:test"))
         await until(lambda: len(linked) == 2)
-        await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
+        await wait_for_delivery(controller, (await issue_command(controller, NODE)).name, SUCCEEDED, NODE)
     assert leaves[0] != leaves[-1] == to_der(held.current.leaf)

@@ -23,124 +23,124 @@ from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.builders.components import app_state, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
+from tests.unit.controller.agent_controllers import ControllerDirectory, agent_signing_key, recorded_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of, report
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, build_report, sign_report_batch
 from tools.lab.waiting import until
 
 IDENTITY = nodelink_pb2.LINK_END_IDENTITY
 
 
 @pytest.fixture
-def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDirectory:
+    return ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
 @pytest.fixture
-async def relay(served: Controller) -> ScriptedRelay:
+async def relay(controller: Controller) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
-    relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
+    relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.greet()).HasField("welcome")
-    await served.create_node("relay-1")
+    await controller.create_node("relay-1")
     return relay
 
 
-def pinned(served: Controller, node: str = "n1") -> Any:
-    return served.body(ROOT, f"nodes/{node}", AGENT_KEY)
+def pinned_key(controller: Controller, node: str = "n1") -> Any:
+    return controller.body(ROOT, f"nodes/{node}", AGENT_KEY)
 
 
-def audited(served: Controller, action: str) -> list[Any]:
-    records = [item.write.body() for item in served.replica.state.audits]
+def audit_records(controller: Controller, action: str) -> list[Any]:
+    records = [item.write.body() for item in controller.replica.state.audits]
     return [record for record in records if record.action == action]
 
 
-def incident(served: Controller, node: str = "n1") -> Any:
-    return served.body(ROOT, f"nodes/{node}", RECONNECT_INCIDENT)
+def incident(controller: Controller, node: str = "n1") -> Any:
+    return controller.body(ROOT, f"nodes/{node}", RECONNECT_INCIDENT)
 
 
-async def refused(served: Controller, answer: Any, word: str, of: str = "n1") -> Any:
+async def rejection_incident(controller: Controller, answer: Any, word: str, of: str = "n1") -> Any:
     """The incident that a refusal left on the node `of`. No other caller leaves one on n1."""
     assert answer.goodbye.reason == IDENTITY, answer
     assert word in answer.goodbye.message
-    assert of == "n1" or incident(served) is None
-    return await until(lambda: incident(served, of))
+    assert of == "n1" or incident(controller) is None
+    return await until(lambda: incident(controller, of))
 
 
-async def test_key_is_pinned_with_its_endorsing_certificate(served: Controller, own: Credentials) -> None:
-    assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
-    key = pinned(served)
-    assert key.public_key == key_of("n1").public_key
+async def test_key_is_pinned_with_its_endorsing_certificate(controller: Controller, own: Credentials) -> None:
+    assert (await ScriptedAgent(controller, shown=own).greet()).HasField("welcome")
+    key = pinned_key(controller)
+    assert key.public_key == agent_signing_key("n1").public_key
     assert key.certificate == fingerprint(own.leaf)
     assert key.certificate_identity == f"spiffe://souverix.test/{ROOT}/node/n1"
 
 
-async def test_relay_forwards_the_nodes_voucher(served: Controller, relay: ScriptedRelay, own: Credentials) -> None:
+async def test_relay_forwards_the_nodes_voucher(controller: Controller, relay: ScriptedRelay, own: Credentials) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    assert pinned(served).certificate == fingerprint(own.leaf)
+    assert pinned_key(controller).certificate == fingerprint(own.leaf)
 
 
-async def test_relayed_node_without_a_voucher_is_rejected(served: Controller, relay: ScriptedRelay) -> None:
-    found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
+async def test_relayed_node_without_a_voucher_is_rejected(controller: Controller, relay: ScriptedRelay) -> None:
+    found = await rejection_incident(controller, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
     assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED, "VOUCHER_MISSING")
     assert found.relay == "relay-1"
-    assert pinned(served) is None
+    assert pinned_key(controller) is None
 
 
 async def test_relay_cannot_endorse_a_node_with_a_different_certificate(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await served.create_node("n2")
+    await controller.create_node("n2")
     for number, (kind, name) in enumerate(((Kind.RELAY, "relay-1"), (Kind.NODE, "n2"))):
-        answer = await relay.bring(number, "n1", vouching=served.leaf(kind, name))
-        found = await refused(served, answer, "WRONG_CERTIFICATE", name)
+        answer = await relay.bring(number, "n1", vouching=controller.leaf(kind, name))
+        found = await rejection_incident(controller, answer, "WRONG_CERTIFICATE", name)
         assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
         assert found.certificate
-    assert pinned(served) is None
+    assert pinned_key(controller) is None
 
 
-async def test_hello_with_another_nodes_name_raises_an_incident_for_the_caller(served: Controller) -> None:
-    await served.create_node("n2")
-    answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n2")).greet()
-    found = await refused(served, answer, "WRONG_CERTIFICATE", "n2")
+async def test_hello_with_another_nodes_name_raises_an_incident_for_the_caller(controller: Controller) -> None:
+    await controller.create_node("n2")
+    answer = await ScriptedAgent(controller, "n1", shown=controller.leaf(Kind.NODE, "n2")).greet()
+    found = await rejection_incident(controller, answer, "WRONG_CERTIFICATE", "n2")
     assert "tried to connect as node n1" in found.evidence
 
 
-async def test_caller_that_is_not_a_local_node_is_only_audited(served: Controller) -> None:
-    answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n9")).greet()
+async def test_caller_that_is_not_a_local_node_is_only_audited(controller: Controller) -> None:
+    answer = await ScriptedAgent(controller, "n1", shown=controller.leaf(Kind.NODE, "n9")).greet()
     assert answer.goodbye.reason == IDENTITY
-    assert [record.principal for record in audited(served, "node.reconnect")] == ["node:n9"]
-    assert incident(served) is None
+    assert [record.principal for record in audit_records(controller, "node.reconnect")] == ["node:n9"]
+    assert incident(controller) is None
 
 
-async def test_one_caller_cannot_exhaust_the_incident_limit(served: Controller, own: Credentials) -> None:
-    await ScriptedAgent(served, shown=own).greet()
+async def test_one_caller_cannot_exhaust_the_incident_limit(controller: Controller, own: Credentials) -> None:
+    await ScriptedAgent(controller, shown=own).greet()
     for _ in range(15):
-        await ScriptedAgent(served, shown=own, key=Ed25519Signer.generate()).greet()
-    assert len(audited(served, "node.reconnect")) == 10
+        await ScriptedAgent(controller, shown=own, key=Ed25519Signer.generate()).greet()
+    assert len(audit_records(controller, "node.reconnect")) == 10
 
 
-async def test_relay_certificate_endorses_the_relays_own_node(served: Controller, relay: ScriptedRelay) -> None:
-    shown = served.leaf(Kind.RELAY, "relay-1")
+async def test_relay_certificate_endorses_the_relays_own_node(controller: Controller, relay: ScriptedRelay) -> None:
+    shown = controller.leaf(Kind.RELAY, "relay-1")
     assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
 
 
-async def test_voucher_from_another_handshake_is_rejected(served: Controller, own: Credentials) -> None:
+async def test_voucher_from_another_handshake_is_rejected(controller: Controller, own: Credentials) -> None:
     """What a relay heard once: the certificate is right, and the signature is over another nonce."""
-    first = ScriptedAgent(served, shown=own)
+    first = ScriptedAgent(controller, shown=own)
     await first.say(hello=first.hello())
     heard = first.proof(await first.hear())
-    again = ScriptedAgent(served, run=first.run, shown=own)
+    again = ScriptedAgent(controller, run=first.run, shown=own)
     await again.say(hello=again.hello())
     proof = again.proof(await again.hear())
     proof.voucher.CopyFrom(heard.voucher)
     await again.say(proof=proof)
-    found = await refused(served, await again.hear(), "VOUCHER_FORGED")
+    found = await rejection_incident(controller, await again.hear(), "VOUCHER_FORGED")
     assert found.reason == "VOUCHER_FORGED"
 
 
 @pytest.mark.parametrize("damage", ["certificate", "signature", "both long"])
-async def test_corrupt_voucher_is_rejected(served: Controller, own: Credentials, damage: str) -> None:
-    agent = ScriptedAgent(served, shown=own)
+async def test_corrupt_voucher_is_rejected(controller: Controller, own: Credentials, damage: str) -> None:
+    agent = ScriptedAgent(controller, shown=own)
     await agent.say(hello=agent.hello())
     proof = agent.proof(await agent.hear())
     voucher = proof.voucher
@@ -151,51 +151,53 @@ async def test_corrupt_voucher_is_rejected(served: Controller, own: Credentials,
         raw[len(raw) // 2] ^= 1
         setattr(voucher, damage, bytes(raw))
     await agent.say(proof=proof)
-    await refused(served, await agent.hear(), "")
-    assert pinned(served) is None
+    await rejection_incident(controller, await agent.hear(), "")
+    assert pinned_key(controller) is None
 
 
 async def test_expired_or_untrusted_certificate_cannot_endorse_a_key(
-    served: Controller, relay: ScriptedRelay, directory: Directory
+    controller: Controller, relay: ScriptedRelay, directory: ControllerDirectory
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
-    served.clock.set_wall_clock(ahead_s=7200)
+    short = controller.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
+    controller.clock.set_wall_clock(ahead_s=7200)
     answer = await relay.bring(0, "n1", vouching=short)
-    assert (await refused(served, answer, "CERTIFICATE_EXPIRED", "relay-1")).reason == "CERTIFICATE_EXPIRED"
-    served.clock.set_wall_clock(ahead_s=0)
+    assert (
+        await rejection_incident(controller, answer, "CERTIFICATE_EXPIRED", "relay-1")
+    ).reason == "CERTIFICATE_EXPIRED"
+    controller.clock.set_wall_clock(ahead_s=0)
     stranger = CertificateTree(directory.path / "stranger").leaf(ROOT, Kind.NODE, "n1").read()
     answer = await relay.bring(1, "n1", vouching=stranger)
-    await refused(served, answer, "CERTIFICATE_ISSUER_UNKNOWN", "relay-1")
-    await until(lambda: incident(served, "relay-1").reason == "CERTIFICATE_ISSUER_UNKNOWN")
-    assert pinned(served) is None
+    await rejection_incident(controller, answer, "CERTIFICATE_ISSUER_UNKNOWN", "relay-1")
+    await until(lambda: incident(controller, "relay-1").reason == "CERTIFICATE_ISSUER_UNKNOWN")
+    assert pinned_key(controller) is None
 
 
-async def test_renewed_certificate_endorses_the_same_key(served: Controller, own: Credentials) -> None:
-    agent = ScriptedAgent(served, shown=own)
+async def test_renewed_certificate_endorses_the_same_key(controller: Controller, own: Credentials) -> None:
+    agent = ScriptedAgent(controller, shown=own)
     await agent.greet()
-    before = pinned(served)
+    before = pinned_key(controller)
     agent.vanish()
-    await until(lambda: not len(served.host.node_links.links))
-    renewed = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
+    await until(lambda: not len(controller.host.node_links.links))
+    renewed = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
     welcome = await renewed.greet(backlog_reports=1, oldest_report=1)
     assert welcome.welcome.locked
     report = nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app("v1")))
     await renewed.replay(1, report)
     assert (await renewed.hear("lock_released")) is not None
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
-    assert pinned(served) == before
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert pinned_key(controller) == before
 
 
 async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
+    short = controller.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
     await relay.close(0)
-    served.clock.set_wall_clock(ahead_s=7200)
+    controller.clock.set_wall_clock(ahead_s=7200)
     away = await relay.bring(1, "n1", vouching=short, backlog_reports=2, oldest_report=1)
     assert away.goodbye.reason == IDENTITY
-    renewed = ScriptedAgent(served, source="s-n1", shown=served.leaf(Kind.NODE, "n1"))
+    renewed = ScriptedAgent(controller, source="s-n1", shown=controller.leaf(Kind.NODE, "n1"))
     assert (await renewed.greet(backlog_reports=2, oldest_report=1)).welcome.locked
     reports = (
         nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app(f"v{number}")))
@@ -203,55 +205,57 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     )
     await renewed.replay(1, *reports)
     assert (await renewed.hear("lock_released")) is not None
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
-    assert incident(served).HasField("resolve_time") or await until(lambda: incident(served).HasField("resolve_time"))
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
+    assert incident(controller).HasField("resolve_time") or await until(
+        lambda: incident(controller).HasField("resolve_time")
+    )
 
 
 def deposit(version: str) -> relay_pb2.Deposit:
     state = node_pb2.ActualState(components=running_app(version))
     report = nodelink_pb2.Report(sequence=1, actual_state=state)
-    return relay_pb2.Deposit(node="n1", source="s-n1", batch=batch_of("n1", "s-n1", report))
+    return relay_pb2.Deposit(node="n1", source="s-n1", batch=sign_report_batch("n1", "s-n1", report))
 
 
 async def test_deposit_signed_with_an_endorsed_key_is_accepted(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: controller.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, ack.problem) == (1, "")
     # As if the key had been pinned in plaintext, and the node had not come by TLS since.
-    first_use = reconnect_pb2.AgentKey(public_key=key_of("n1").public_key)
-    await served.submit(lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test"))
+    first_use = reconnect_pb2.AgentKey(public_key=agent_signing_key("n1").public_key)
+    await controller.submit(lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test"))
     await relay.say(deposit=deposit("v1"))
     assert "is not bound to a certificate" in (await relay.hear_kind("deposit")).problem
 
 
 async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: controller.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     spec = revocation_pb2.RevocationSpec(reason="stolen")
     spec.certificates.identity.principal = "node:n1"
     spec.certificates.identity.issued_before.FromDatetime(utc_now() + timedelta(seconds=2))
-    await served.submit(
+    await controller.submit(
         lambda p: p.write(ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin")
     )
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, "was revoked" in ack.problem) == (0, True)
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    later = served.leaf(Kind.NODE, "n1", at=utc_now() + timedelta(seconds=10))
+    assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    later = controller.leaf(Kind.NODE, "n1", at=utc_now() + timedelta(seconds=10))
     assert (await relay.bring(1, "n1", vouching=later)).HasField("welcome")
-    assert pinned(served).certificate == fingerprint(later.leaf)
+    assert pinned_key(controller).certificate == fingerprint(later.leaf)
 
 
 async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     """Its key was vouched for by one certificate; the one that is revoked may be of the line of that, or another."""
 
@@ -264,124 +268,124 @@ async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
         spec.certificates.fingerprint = fingerprint(certificate.leaf)
         spec.revoke_time.FromDatetime(utc_now())
         subject = f"revocations/sha256-{spec.certificates.fingerprint}"
-        await served.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
+        await controller.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
 
-    later = served.leaf(Kind.NODE, "n1", renewed_from=own.leaf)
+    later = controller.leaf(Kind.NODE, "n1", renewed_from=own.leaf)
     assert (await relay.bring(0, "n1", vouching=later)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: controller.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await revoke(own)
     assert "was revoked" in await problem()
 
-    other = served.leaf(Kind.NODE, "n1")
+    other = controller.leaf(Kind.NODE, "n1")
     assert (await relay.bring(1, "n1", vouching=other)).HasField("welcome")
     await relay.close(1)
-    assert pinned(served).certificate == fingerprint(other.leaf)
+    assert pinned_key(controller).certificate == fingerprint(other.leaf)
     # One that never vouched here, and is known to be the node's.
-    await revoke(served.leaf(Kind.NODE, "n1"), "node:n1")
+    await revoke(controller.leaf(Kind.NODE, "n1"), "node:n1")
     assert "was revoked" in await problem()
-    await served.clock.advance(seconds=1)
+    await controller.clock.advance(seconds=1)
     assert (await relay.bring(2, "n1", vouching=other)).HasField("welcome")
     await relay.close(2)
     assert await problem() == ""
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
-    directory = Directory(tmp_path / "controller")
+    directory = ControllerDirectory(tmp_path / "controller")
     async with directory.served() as plain:
         await plain.create_node("n1")
         await ScriptedAgent(plain).greet()
-        assert pinned(plain).certificate == ""
-        [record] = audited(plain, "node.key_pinned")
-        assert record.details == {"key_id": compute_key_id(key_of("n1").public_key)}
+        assert pinned_key(plain).certificate == ""
+        [record] = audit_records(plain, "node.key_pinned")
+        assert record.details == {"key_id": compute_key_id(agent_signing_key("n1").public_key)}
     directory.certificates = certificate_tree
     async with directory.served() as served:
         own = served.leaf(Kind.NODE, "n1")
         assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
-        assert pinned(served).certificate == fingerprint(own.leaf)
-        assert pinned(served).public_key == key_of("n1").public_key
-        [record] = audited(served, "node.key_bound")
+        assert pinned_key(served).certificate == fingerprint(own.leaf)
+        assert pinned_key(served).public_key == agent_signing_key("n1").public_key
+        [record] = audit_records(served, "node.key_bound")
         assert (record.principal, record.resource) == ("controller:global-control", f"domains/{ROOT}/nodes/n1")
         assert record.details["certificate"] == fingerprint(own.leaf)
 
 
-async def test_different_key_is_rejected_even_with_a_valid_voucher(served: Controller, own: Credentials) -> None:
+async def test_different_key_is_rejected_even_with_a_valid_voucher(controller: Controller, own: Credentials) -> None:
     """A host that was set up anew and a stolen certificate look alike: an operator decides."""
-    agent = ScriptedAgent(served, shown=own)
+    agent = ScriptedAgent(controller, shown=own)
     await agent.greet()
     agent.vanish()
-    await until(lambda: not len(served.host.node_links.links))
-    other = key_of("other")
-    answer = await ScriptedAgent(served, key=other, shown=own).greet()
-    found = await refused(served, answer, "delete agent-key n1")
+    await until(lambda: not len(controller.host.node_links.links))
+    other = agent_signing_key("other")
+    answer = await ScriptedAgent(controller, key=other, shown=own).greet()
+    found = await rejection_incident(controller, answer, "delete agent-key n1")
     assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_KEY
     assert found.offered_key_id == compute_key_id(other.public_key)
     assert found.certificate == fingerprint(own.leaf)
     assert "the new key is bound to certificate" in found.evidence
-    assert pinned(served).public_key == key_of("n1").public_key
+    assert pinned_key(controller).public_key == agent_signing_key("n1").public_key
 
 
 async def test_relayed_node_is_disconnected_when_its_certificate_expires_or_is_withdrawn(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    short = served.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
+    short = controller.leaf(Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
-    served.clock.set_wall_clock(ahead_s=7200)
+    controller.clock.set_wall_clock(ahead_s=7200)
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
-    served.clock.set_wall_clock(ahead_s=0)
+    controller.clock.set_wall_clock(ahead_s=0)
     assert (await relay.hear_node(0)).HasField("closed")
     await relay.close(0)
 
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
-    assert served.host.authenticator is not None
+    assert controller.host.authenticator is not None
     withdrawn = fingerprint(short.leaf)
 
     def check(client: Any) -> None:
         if client.fingerprint == withdrawn:
             raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
 
-    served.host.authenticator.checks.append(check)
-    served.host.authenticator.recheck()
+    controller.host.authenticator.checks.append(check)
+    controller.host.authenticator.recheck()
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
-    assert len(served.host.relay_links.streams) == 1
+    assert len(controller.host.relay_links.streams) == 1
 
 
 async def test_relayed_nodes_are_rechecked_in_slices(
-    served: Controller, relay: ScriptedRelay, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, relay: ScriptedRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await served.create_node("n2")
+    await controller.create_node("n2")
     for slot, node in enumerate(("n1", "n2")):
-        certificate = served.leaf(Kind.NODE, node)
+        certificate = controller.leaf(Kind.NODE, node)
         assert (await relay.bring(slot, node, vouching=certificate)).HasField("welcome")
     monkeypatch.setattr(sliced_scan, "SLICE_SIZE", 1)
     unchecked = {"n1", "n2"}
-    assert served.host.authenticator is not None
-    served.host.authenticator.checks.append(lambda client: unchecked.discard(client.identity.name))
-    served.host.authenticator.recheck()
+    assert controller.host.authenticator is not None
+    controller.host.authenticator.checks.append(lambda client: unchecked.discard(client.identity.name))
+    controller.host.authenticator.recheck()
     assert len(unchecked) == 1
     await until(lambda: not unchecked)
 
 
 async def test_plaintext_connection_requires_no_voucher(tmp_path: Path) -> None:
-    async with Directory(tmp_path / "plain").served() as plain:
+    async with ControllerDirectory(tmp_path / "plain").served() as plain:
         await plain.create_node("n1")
         assert (await ScriptedAgent(plain).greet()).HasField("welcome")
 
 
 async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     await relay.bring(0, "n1", "s1", vouching=own)
-    await recorded_of(served, "n1")
+    await recorded_of(controller, "n1")
     await relay.close(0)
-    batch = batch_of("n1", "s1", report(1, "v1"))
+    batch = sign_report_batch("n1", "s1", build_report(1, "v1"))
     batch.signature = bytes(64)
     await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
     assert (await relay.hear_kind("deposit")).problem.startswith("SIGNATURE_INVALID")
-    assert incident(served) is None
-    found = incident(served, relay.relay)
+    assert incident(controller) is None
+    found = incident(controller, relay.relay)
     assert found.kind == reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED
     assert "n1" in found.evidence

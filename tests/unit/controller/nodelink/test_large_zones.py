@@ -14,7 +14,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory, link_state
+from tests.unit.controller.agent_controllers import ControllerDirectory, link_state
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
@@ -22,16 +22,16 @@ from tools.lab.waiting import until
 PATIENT = {"handshake_timeout": {"seconds": 120}}
 
 
-async def link(served: Controller, node: str) -> ScriptedAgent:
-    await served.create_node(node)
-    agent = ScriptedAgent(served, node)
+async def link(controller: Controller, node: str) -> ScriptedAgent:
+    await controller.create_node(node)
+    agent = ScriptedAgent(controller, node)
     assert (await agent.greet()).HasField("welcome")
-    await until(lambda: link_state(served, node) is not None)
+    await until(lambda: link_state(controller, node) is not None)
     return agent
 
 
 async def test_heartbeat_interval_of_existing_links_follows_the_zone_size(tmp_path: Path) -> None:
-    directory = Directory(tmp_path, heartbeat_interval_s=1.0, max_heartbeats_per_s=0.1)
+    directory = ControllerDirectory(tmp_path, heartbeat_interval_s=1.0, max_heartbeats_per_s=0.1)
     async with directory.served() as served:
         await served.create_node("n1")
         relay = ScriptedRelay(served)
@@ -47,7 +47,7 @@ async def test_heartbeat_interval_of_existing_links_follows_the_zone_size(tmp_pa
 
 
 async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(tmp_path: Path) -> None:
-    directory = Directory(tmp_path, max_heartbeats_per_s=0.1)
+    directory = ControllerDirectory(tmp_path, max_heartbeats_per_s=0.1)
     async with directory.served() as first:
         agents = [await link(first, f"n{number}") for number in range(4)]
         first.host.node_links.stop()
@@ -59,7 +59,7 @@ async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(tmp_path: 
         assert link_state(second, "n2").mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: Directory) -> None:
+async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: ControllerDirectory) -> None:
     async with directory.served() as served:
         first = await link(served, "n1")
         refused = await ScriptedAgent(served).greet()
@@ -70,7 +70,7 @@ async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: D
 async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_SLOTS", 1)
     monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
-    async with Directory(tmp_path, max_replays=1).served() as served:
+    async with ControllerDirectory(tmp_path, max_replays=1).served() as served:
         for node in ("no-proof", "no-backlog", "n1"):
             await served.create_node(node)
         no_proof, no_backlog = (ScriptedAgent(served, node) for node in ("no-proof", "no-backlog"))
@@ -85,7 +85,7 @@ async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatc
 
 
 async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(tmp_path: Path) -> None:
-    async with Directory(tmp_path, arrivals_per_s=0.1).served() as served:
+    async with ControllerDirectory(tmp_path, arrivals_per_s=0.1).served() as served:
         await link(served, "n1")
         await served.create_node("n2")
         waiting = served.host.node_links.link_manager.admission
@@ -98,18 +98,20 @@ async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(tm
         assert waiting.waiting == 0
 
 
-async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: Controller) -> None:
-    agent = ScriptedAgent(served)
+async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(controller: Controller) -> None:
+    agent = ScriptedAgent(controller)
     await agent.say(hello=agent.hello())
     challenge = await agent.hear("challenge")
     gone = facts_pb2.Existence(exists=False)
-    await served.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice"))
+    await controller.replica.journal().submit(
+        lambda p: p.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:alice")
+    )
     await agent.say(proof=agent.proof(challenge))
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
 
 
 async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_path: Path) -> None:
-    async with Directory(tmp_path, max_links=2).served() as served:
+    async with ControllerDirectory(tmp_path, max_links=2).served() as served:
         agents = [await link(served, node) for node in ("n1", "n2")]
         assert (await ScriptedAgent(served, run=agents[0].run).greet()).HasField("welcome")
         await served.create_node("n3")
@@ -118,7 +120,7 @@ async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_pat
         assert "max_links" in (await other.hear()).goodbye.message
 
 
-async def test_closed_link_is_freed_without_a_garbage_collection(directory: Directory) -> None:
+async def test_closed_link_is_freed_without_a_garbage_collection(directory: ControllerDirectory) -> None:
     async with directory.served() as served:
         gc.disable()
         try:

@@ -14,10 +14,17 @@ from controller.nodelink.reports import get_inventory_chunk_digests
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.support.builders.components import app_state
-from tests.unit.controller.agent_controllers import Directory
-from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, SUCCEEDED, deliveries, issue, reached, read
-from tests.unit.controller.nodelink.drift_steps import correct, declare_version
-from tests.unit.controller.nodelink.real_agents import fact, give_way
+from tests.unit.controller.agent_controllers import ControllerDirectory
+from tests.unit.controller.nodelink.command_steps import (
+    AT_MOST_ONCE,
+    SUCCEEDED,
+    get_command,
+    issue_command,
+    list_deliveries,
+    wait_for_delivery,
+)
+from tests.unit.controller.nodelink.drift_steps import declare_version, set_drift_correction
+from tests.unit.controller.nodelink.real_agents import fact, transfer_leadership
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
@@ -28,7 +35,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict"})
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
-    directory = Directory(tmp_path / "controller", enrollment="open")
+    directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
         await until(lambda: fact(served, "actual_state") is not None)
         assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
@@ -38,43 +45,43 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
         assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
         await until(lambda: (link := fact(served, "link_state")) and link.mode == LIVE)
 
-        ping = await issue(served, NODE, semantics=AT_MOST_ONCE)
-        assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
-        config = await issue(served, NODE, action=apply)
-        await reached(served, config.name, SUCCEEDED, NODE)
+        ping = await issue_command(served, NODE, semantics=AT_MOST_ONCE)
+        assert (await wait_for_delivery(served, ping.name, SUCCEEDED, NODE)).attempts == 1
+        config = await issue_command(served, NODE, action=apply)
+        await wait_for_delivery(served, config.name, SUCCEEDED, NODE)
         await until(lambda: app_state(fact(served, "actual_state")).configuration == document)
-        assert (await read(served, config.name)).done
+        assert (await get_command(served, config.name)).done
         await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
 
 async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path) -> None:
-    directory = Directory(tmp_path / "controller", enrollment="open")
+    directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with (
         directory.served("r1") as first,
         directory.served("r2", standby=True) as second,
         running_agent(tmp_path / "agent", first.address, second.address),
     ):
         await until(lambda: fact(first, "actual_state") is not None)
-        before = await issue(first, NODE)
-        done = await reached(first, before.name, SUCCEEDED, NODE)
-        await give_way(first, second)
+        before = await issue_command(first, NODE)
+        done = await wait_for_delivery(first, before.name, SUCCEEDED, NODE)
+        await transfer_leadership(first, second)
         await until(lambda: second.host.node_links.links.get(NODE) is not None)
         assert second.replica.journal().fencing_token > 1
-        after = await issue(second, NODE)
-        await reached(second, after.name, SUCCEEDED, NODE)
-        assert (await deliveries(second, before.name))[0].attempts == done.attempts
+        after = await issue_command(second, NODE)
+        await wait_for_delivery(second, after.name, SUCCEEDED, NODE)
+        assert (await list_deliveries(second, before.name))[0].attempts == done.attempts
 
 
 async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Path) -> None:
-    directory = Directory(tmp_path / "controller", enrollment="open")
+    directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
         links, kinds = served.host.node_links.links, []
         await until(lambda: fact(served, "actual_state") is not None)
-        await correct(served)
+        await set_drift_correction(served)
         await declare_version(served, "", log="info")
         await until(lambda: app_state(fact(served, "actual_state")).config_hash)
         with patch.object(Dispatcher, "on_result") as lost_answer:
-            ping = await issue(served, NODE)
+            ping = await issue_command(served, NODE)
             await until(lambda: lost_answer.called)
         await served.clock.advance(seconds=3)
 
@@ -84,7 +91,7 @@ async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Pat
 
         with patch.object(Link, "send", send):
             links.close_all(nodelink_pb2.LINK_END_UNSPECIFIED, "test", "a cut")
-            assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
+            assert (await wait_for_delivery(served, ping.name, SUCCEEDED, NODE)).attempts == 1
             await served.clock.advance(seconds=3)
         assert "welcome" in kinds
         assert not {"command", "desired_state"}.intersection(kinds)

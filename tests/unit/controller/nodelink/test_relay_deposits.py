@@ -12,44 +12,44 @@ from souverix.trust.agent_proofs import replay_end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.support.builders.components import app_state
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import key_of
+from tests.unit.controller.agent_controllers import agent_signing_key
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.deposit_steps import answered, deposit
 from tests.unit.controller.nodelink.deposit_steps import behind as behind
-from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
+from tests.unit.controller.nodelink.deposit_steps import deposit, send_buffered_reports
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, build_report, sign_report_batch
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_is_committed_while_its_node_is_offline(served: Controller, relay: ScriptedRelay) -> None:
+async def test_deposit_is_committed_while_its_node_is_offline(controller: Controller, relay: ScriptedRelay) -> None:
     for _ in range(2):
-        ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
+        ack = await send_buffered_reports(relay, deposit(build_report(1, "v1"), build_report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
-    assert len(served.host.node_links.links) == 0
-    ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
+    assert len(controller.host.node_links.links) == 0
+    ack = await send_buffered_reports(relay, deposit(build_report(2, "v2"), build_report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
 
 
 @pytest.mark.parametrize(
     ("node", "reports", "problem"),
     [
-        ("n1", [report(5, "v5")], "report is out of sequence: expected 1, got 5"),
-        ("nobody", [report(1, "v1")], "node nobody not found"),
-        ("NO", [report(1, "v1")], "invalid node ID"),
-        ("n2", [report(1, "v1")], "the last connection of node n2 was not through relay relay-1"),
+        ("n1", [build_report(5, "v5")], "report is out of sequence: expected 1, got 5"),
+        ("nobody", [build_report(1, "v1")], "node nobody not found"),
+        ("NO", [build_report(1, "v1")], "invalid node ID"),
+        ("n2", [build_report(1, "v1")], "the last connection of node n2 was not through relay relay-1"),
     ],
 )
 @pytest.mark.usefixtures("behind")
 async def test_rejected_deposit_gets_a_reason(
-    served: Controller, relay: ScriptedRelay, node: str, reports: list[nodelink_pb2.Report], problem: str
+    controller: Controller, relay: ScriptedRelay, node: str, reports: list[nodelink_pb2.Report], problem: str
 ) -> None:
-    await served.create_node("n2")
-    ack = await answered(relay, deposit(*reports, node=node, source="s"))
+    await controller.create_node("n2")
+    ack = await send_buffered_reports(relay, deposit(*reports, node=node, source="s"))
     assert problem in ack.problem
     assert ack.sequence == 0
-    assert served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
+    assert controller.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
 
 
 def flip(said: relay_pb2.Deposit) -> None:
@@ -58,7 +58,7 @@ def flip(said: relay_pb2.Deposit) -> None:
 
 def rechain(said: relay_pb2.Deposit) -> None:
     """As a relay would that knows the chain and has no key."""
-    forged = deposit(report(1, "v9"), report(2, "v2")).batch
+    forged = deposit(build_report(1, "v9"), build_report(2, "v2")).batch
     signature = said.batch.signature
     said.batch.CopyFrom(forged)
     said.batch.signature = signature
@@ -70,7 +70,7 @@ def swap(said: relay_pb2.Deposit) -> None:
 
 def cut(said: relay_pb2.Deposit) -> None:
     del said.batch.reports[1:]
-    said.batch.chain_hash = batch_of("n1", "s-n1", report(1, "v1")).chain_hash
+    said.batch.chain_hash = sign_report_batch("n1", "s-n1", build_report(1, "v1")).chain_hash
 
 
 def unsign(said: relay_pb2.Deposit) -> None:
@@ -82,13 +82,15 @@ def rename(said: relay_pb2.Deposit) -> None:
 
 
 def sign_otherwise(said: relay_pb2.Deposit) -> None:
-    said.batch.signature = deposit(report(1, "v1"), report(2, "v2"), key=key_of("another")).batch.signature
+    said.batch.signature = deposit(
+        build_report(1, "v1"), build_report(2, "v2"), key=agent_signing_key("another")
+    ).batch.signature
 
 
 def sign_as_a_replay(said: relay_pb2.Deposit) -> None:
     """A signature that the agent gave to another end: of a replay over a session."""
     message = replay_end_message(b"token", 2, 0, said.batch.chain_hash)
-    said.batch.signature = key_of("n1").sign(message)
+    said.batch.signature = agent_signing_key("n1").sign(message)
 
 
 def say_nothing(said: relay_pb2.Deposit) -> None:
@@ -111,25 +113,25 @@ def say_nothing(said: relay_pb2.Deposit) -> None:
 )
 @pytest.mark.usefixtures("behind")
 async def test_a_relay_cannot_forge_a_deposit(
-    served: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.Deposit], None], reason: str
+    controller: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.Deposit], None], reason: str
 ) -> None:
-    said = deposit(report(1, "v1"), report(2, "v2"))
+    said = deposit(build_report(1, "v1"), build_report(2, "v2"))
     tamper(said)
-    ack = await answered(relay, said)
+    ack = await send_buffered_reports(relay, said)
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    found = served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
+    assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    found = controller.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED, reason, "relay-1")
     # The node is not to blame: it comes back as ever, and what it has itself takes effect.
     assert (await relay.bring(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
 
 
 @pytest.mark.usefixtures("behind")
-async def test_deposit_stops_at_blobs_that_only_the_node_has(served: Controller, relay: ScriptedRelay) -> None:
+async def test_deposit_stops_at_blobs_that_only_the_node_has(controller: Controller, relay: ScriptedRelay) -> None:
     inventory = observation_pb2.Inventory()
     inventory.blobs.add(name="packages", digest="sha256:" + "a" * 64, size_bytes=5)
     named = nodelink_pb2.Report(sequence=2, inventory=inventory)
-    ack = await answered(relay, deposit(report(1, "v1"), named))
+    ack = await send_buffered_reports(relay, deposit(build_report(1, "v1"), named))
     assert ack.sequence == 1
     assert "report 2 references blobs" in ack.problem

@@ -15,65 +15,65 @@ from tests.support.builders.components import app_state
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import link_state, recorded_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, build_report
 from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_relay_is_welcomed_with_the_leaders_fencing_token(served: Controller) -> None:
-    welcome = (await ScriptedRelay(served).greet()).welcome
-    assert welcome.fence.fencing_token == served.replica.journal().fencing_token
+async def test_relay_is_welcomed_with_the_leaders_fencing_token(controller: Controller) -> None:
+    welcome = (await ScriptedRelay(controller).greet()).welcome
+    assert welcome.fence.fencing_token == controller.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY
     assert welcome.silence_limit.ToMilliseconds() == 20_000
 
 
 async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await served.create_node("n2")
+    await controller.create_node("n2")
     for index, node in enumerate(("n1", "n2")):
         welcome = await relay.bring(index, node)
         assert welcome.welcome.domain == ROOT
         assert welcome.fence.placement_epoch == 1
-        assert welcome.fence.fencing_token == served.replica.journal().fencing_token
+        assert welcome.fence.fencing_token == controller.replica.journal().fencing_token
     for node in ("n1", "n2"):
-        recorded = await recorded_of(served, node)
+        recorded = await recorded_of(controller, node)
         assert (recorded.mode, recorded.relay) == (LIVE, "relay-1")
-    assert [len(each) for each in served.host.relay_links.streams.values()] == [2]
+    assert [len(each) for each in controller.host.relay_links.streams.values()] == [2]
 
 
-async def test_relay_is_not_relayed_through_itself(served: Controller, relay: ScriptedRelay) -> None:
-    await served.create_node("relay-1")
+async def test_relay_is_not_relayed_through_itself(controller: Controller, relay: ScriptedRelay) -> None:
+    await controller.create_node("relay-1")
     await relay.bring(0, "relay-1")
-    recorded = await until(lambda: link_state(served, "relay-1"))
+    recorded = await until(lambda: link_state(controller, "relay-1"))
     assert (recorded.mode, recorded.relay) == (LIVE, "")
 
 
 async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await served.create_node("n2")
+    await controller.create_node("n2")
     await relay.bring(0, "n1")
     await relay.bring(7, "n2")
-    await until(lambda: link_state(served, "n1") and link_state(served, "n2"))
-    offset = served.replica.state.next_offset
+    await until(lambda: link_state(controller, "n1") and link_state(controller, "n2"))
+    offset = controller.replica.state.next_offset
     batch = relay_pb2.HeartbeatBatch(number=1, nodes=[0, 7], rtts_us=[20_000, 30_000], backlogs=[0, 2])
     await relay.say(heartbeats=batch)
     assert (await relay.hear_kind("heartbeats")).number == 1
-    measured = served.replica.connectivity.get_measurements("n2", 0.0)
+    measured = controller.replica.connectivity.get_measurements("n2", 0.0)
     assert measured is not None
     assert (measured.rtt_s, measured.backlog) == (0.03, 2)
-    assert served.replica.state.next_offset == offset
+    assert controller.replica.state.next_offset == offset
 
 
-async def test_relayed_reports_are_committed_once(served: Controller, relay: ScriptedRelay) -> None:
+async def test_relayed_reports_are_committed_once(controller: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
-    await relay.requests(*((0, nodelink_pb2.ConnectRequest(report=report(n, f"v{n}"))) for n in (1, 2, 3)))
+    await relay.requests(*((0, nodelink_pb2.ConnectRequest(report=build_report(n, f"v{n}"))) for n in (1, 2, 3)))
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
     again = await relay.bring(0, "n1")
@@ -81,24 +81,24 @@ async def test_relayed_reports_are_committed_once(served: Controller, relay: Scr
 
 
 async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
     request = command_pb2.IssueCommandRequest(
         targets=command_pb2.Targets(nodes=["n1"]), action=command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
     )
     request.ttl.FromSeconds(60)
-    await served.stub.IssueCommand(request, metadata=(("souverix-principal", "user:t"),))
+    await controller.stub.IssueCommand(request, metadata=(("souverix-principal", "user:t"),))
     frame = (await relay.hear_node(0)).response
     assert frame.command.action.ping.payload == "hello"
-    assert frame.fence.fencing_token == served.replica.journal().fencing_token
+    assert frame.fence.fencing_token == controller.replica.journal().fencing_token
     result = nodelink_pb2.CommandResult(command_id=frame.command.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     await relay.request(0, result=result)
     answered = (await relay.hear_node(0)).response
     assert answered.result_ack.command_id == frame.command.command_id
 
 
-async def test_rejecting_a_node_does_not_disconnect_its_relay(served: Controller, relay: ScriptedRelay) -> None:
+async def test_rejecting_a_node_does_not_disconnect_its_relay(controller: Controller, relay: ScriptedRelay) -> None:
     refused = await relay.bring(0, "nobody")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert (await relay.hear_node(0)).HasField("closed")
@@ -106,63 +106,63 @@ async def test_rejecting_a_node_does_not_disconnect_its_relay(served: Controller
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_node_disconnect_is_recorded_and_frees_its_index(served: Controller, relay: ScriptedRelay) -> None:
+async def test_node_disconnect_is_recorded_and_frees_its_index(controller: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
-    await until(lambda: link_state(served, "n1"))
+    await until(lambda: link_state(controller, "n1"))
     await relay.request(0, goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     assert (await relay.hear_node(0)).HasField("closed")
-    await until(lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
+    await until(lambda: link_state(controller, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     await relay.close(0)
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_losing_a_relay_disconnects_its_nodes(served: Controller, relay: ScriptedRelay) -> None:
+async def test_losing_a_relay_disconnects_its_nodes(controller: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
-    await until(lambda: link_state(served, "n1"))
+    await until(lambda: link_state(controller, "n1"))
     relay.vanish()
-    await until(lambda: len(served.host.node_links.links) == 0)
-    await until(lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
-    assert link_state(served, "n1").relay == "relay-1"
-    assert served.host.relay_links.streams == {}
+    await until(lambda: len(controller.host.node_links.links) == 0)
+    await until(lambda: link_state(controller, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
+    assert link_state(controller, "n1").relay == "relay-1"
+    assert controller.host.relay_links.streams == {}
 
 
 # Hand-over.
 
 
-async def test_agent_can_switch_to_another_path(served: Controller) -> None:
-    direct = ScriptedAgent(served, source="same", run="r")
+async def test_agent_can_switch_to_another_path(controller: Controller) -> None:
+    direct = ScriptedAgent(controller, source="same", run="r")
     await direct.greet()
-    await until(lambda: link_state(served, "n1"))
-    first = ScriptedRelay(served)
+    await until(lambda: link_state(controller, "n1"))
+    first = ScriptedRelay(controller)
     await first.greet()
     assert (await first.bring(0, "n1", "same", run="r")).HasField("welcome")
     told = await direct.hear("goodbye")
     assert told.goodbye.reason == nodelink_pb2.LINK_END_HANDED_OVER
     assert "relay relay-1" in told.goodbye.message
-    await until(lambda: link_state(served, "n1").relay == "relay-1")
-    assert link_state(served, "n1").reason == "path_changed"
-    second = ScriptedRelay(served, "relay-2", "rs2")
+    await until(lambda: link_state(controller, "n1").relay == "relay-1")
+    assert link_state(controller, "n1").reason == "path_changed"
+    second = ScriptedRelay(controller, "relay-2", "rs2")
     await second.greet()
     assert (await second.bring(5, "n1", "same", run="r")).HasField("welcome")
     gone = (await first.hear_node(0)).response.goodbye
     assert gone.reason == nodelink_pb2.LINK_END_HANDED_OVER
     assert (await first.hear_node(0)).HasField("closed")
-    await until(lambda: link_state(served, "n1").relay == "relay-2")
-    assert (await ScriptedAgent(served, source="same", run="r").greet()).HasField("welcome")
-    await until(lambda: link_state(served, "n1").relay == "")
-    assert len(served.host.node_links.links) == 1
+    await until(lambda: link_state(controller, "n1").relay == "relay-2")
+    assert (await ScriptedAgent(controller, source="same", run="r").greet()).HasField("welcome")
+    await until(lambda: link_state(controller, "n1").relay == "")
+    assert len(controller.host.node_links.links) == 1
 
 
 async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
-    served: Controller, relay: ScriptedRelay
+    controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await ScriptedAgent(served, source="one").greet()
+    await ScriptedAgent(controller, source="one").greet()
     refused = await relay.bring(0, "n1", "two")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_agent_clones_do_not_steal_the_link_from_each_other(served: Controller, relay: ScriptedRelay) -> None:
-    await ScriptedAgent(served, source="same").greet()
+async def test_agent_clones_do_not_steal_the_link_from_each_other(controller: Controller, relay: ScriptedRelay) -> None:
+    await ScriptedAgent(controller, source="same").greet()
     refused = await relay.bring(0, "n1", "same")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
@@ -170,28 +170,28 @@ async def test_agent_clones_do_not_steal_the_link_from_each_other(served: Contro
 # Two relays of one name.
 
 
-async def test_reconnecting_relay_replaces_its_earlier_stream(served: Controller, relay: ScriptedRelay) -> None:
-    again = ScriptedRelay(served)
+async def test_reconnecting_relay_replaces_its_earlier_stream(controller: Controller, relay: ScriptedRelay) -> None:
+    again = ScriptedRelay(controller)
     assert (await again.greet()).HasField("welcome")
     assert (await relay.hear()).goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
-    other = await ScriptedRelay(served, source="another").greet()
+    other = await ScriptedRelay(controller, source="another").greet()
     assert other.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_ordinary_node_cannot_act_as_a_relay(served: Controller) -> None:
-    await served.submit(
+async def test_ordinary_node_cannot_act_as_a_relay(controller: Controller) -> None:
+    await controller.submit(
         lambda proposal: proposal.write(
             ROOT, "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE), principal="user:test"
         )
     )
-    refused = await ScriptedRelay(served, "n1").greet()
+    refused = await ScriptedRelay(controller, "n1").greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     assert "NODE_KIND_EDGE" in refused.goodbye.message
 
 
-async def test_slow_relay_receives_the_reason_for_its_disconnection(served: Controller) -> None:
+async def test_slow_relay_receives_the_reason_for_its_disconnection(controller: Controller) -> None:
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
-    stream = RelayStream(served.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
+    stream = RelayStream(controller.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
     for number in range(MAX_QUEUED_RESPONSES + 1):
         assert not stream.is_closed
         stream.handle_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
@@ -215,7 +215,10 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
     ("frame", "complaint"),
     [
         ({"heartbeats": relay_pb2.HeartbeatBatch(nodes=[3])}, "unknown node index 3"),
-        ({"requests": relay_pb2.RequestBatch(requests=[request(3, report=report(1, "v"))])}, "unknown node index 3"),
+        (
+            {"requests": relay_pb2.RequestBatch(requests=[request(3, report=build_report(1, "v"))])},
+            "unknown node index 3",
+        ),
         ({"requests": relay_pb2.RequestBatch(requests=[request(MAX_NODES_PER_RELAY, hello=HELLO)])}, "is out of range"),
         (
             {"requests": relay_pb2.RequestBatch(requests=[relay_pb2.RelayedRequest(node=1)] * (MAX_BATCH_FRAMES + 1))},
@@ -236,7 +239,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
     ],
 )
 async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
-    served: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
+    controller: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
 ) -> None:
     await relay.say(**frame)
     said = (await relay.hear()).goodbye
@@ -245,20 +248,20 @@ async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
     assert await relay.hear() is None
 
 
-async def test_node_protocol_error_disconnects_only_that_node(served: Controller, relay: ScriptedRelay) -> None:
-    await served.create_node("n2")
+async def test_node_protocol_error_disconnects_only_that_node(controller: Controller, relay: ScriptedRelay) -> None:
+    await controller.create_node("n2")
     await relay.bring(0, "n1")
     await relay.bring(1, "n2")
-    await relay.request(0, report=report(9, "v9"))
+    await relay.request(0, report=build_report(9, "v9"))
     said = (await relay.hear_node(0)).response.goodbye
     assert said.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    await relay.request(0, report=report(10, "v10"))
+    await relay.request(0, report=build_report(10, "v10"))
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=1, nodes=[0, 1]))
     assert (await relay.hear_kind("heartbeats")).number == 1
 
 
-async def test_stream_without_a_hello_is_rejected(served: Controller) -> None:
-    relay = ScriptedRelay(served)
+async def test_stream_without_a_hello_is_rejected(controller: Controller) -> None:
+    relay = ScriptedRelay(controller)
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
     said = (await relay.hear()).goodbye
     assert "expected a hello frame" in said.message

@@ -24,11 +24,11 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.support.builders.components import app_state
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.replica.following import Following
+from tests.unit.controller.replica.following import ManualFollower
 from tools.lab.waiting import until
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
@@ -40,121 +40,121 @@ def version_of(controller: Controller) -> str:
     return str(app_state(body).version) if body is not None else ""
 
 
-async def linked(controller: Controller, source: str = "s1") -> tuple[ScriptedAgent, Any]:
+async def connect_agent(controller: Controller, source: str = "s1") -> tuple[ScriptedAgent, Any]:
     agent = ScriptedAgent(controller, source=source)
     return agent, await agent.greet()
 
 
-async def test_reports_are_acknowledged_after_they_become_events(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_reports_are_acknowledged_after_they_become_events(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report_version(1, "1.0")
     await agent.report(2, inventory=observation_pb2.Inventory(hostname="edge-7"))
     acknowledged = 0
     while acknowledged < 2:
         acknowledged = (await agent.hear("report_ack")).report_ack.sequence
-    state = served.body(ROOT, "nodes/n1", ACTUAL_STATE)
+    state = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
     assert app_state(state).version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
-    assert served.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
-    assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 2
+    assert controller.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
+    assert last_report_sequence(controller.replica.state, ROOT, "n1", "s1") == 2
 
 
-async def test_each_event_of_a_node_is_written_once(served: Controller) -> None:
-    agent, _ = await linked(served)
-    before = reports_written(served)
+async def test_each_event_of_a_node_is_written_once(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
+    before = reports_written(controller)
     for number in (1, 2, 3):
         told = observation_pb2.LocalEvent(program="backup", type="ran", text=str(number))
         await agent.report(number, local_event=told)
     while (await agent.hear("report_ack")).report_ack.sequence < 3:
         pass
-    assert reports_written(served) == before + 3
-    assert served.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
+    assert reports_written(controller) == before + 3
+    assert controller.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
     agent.vanish()
-    await until(lambda: len(served.host.node_links.links) == 0)
-    _, welcome = await linked(served)
+    await until(lambda: len(controller.host.node_links.links) == 0)
+    _, welcome = await connect_agent(controller)
     assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_backlog_is_batched_into_few_commits(served: Controller) -> None:
-    agent, _ = await linked(served)
-    before = served.replica.state.next_offset
+async def test_backlog_is_batched_into_few_commits(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
+    before = controller.replica.state.next_offset
     for number in range(1, 65):
         await agent.report_version(number, f"v{number}")
     while (await agent.hear("report_ack")).report_ack.sequence < 64:
         pass
-    assert version_of(served) == "v64"
-    assert served.replica.state.next_offset - before < 64
+    assert version_of(controller) == "v64"
+    assert controller.replica.state.next_offset - before < 64
 
 
-async def test_resent_report_is_acknowledged_but_not_written_again(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_resent_report_is_acknowledged_but_not_written_again(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     for number in (1, 2):
         await agent.report(number, inventory=observation_pb2.Inventory(hostname=f"h{number}"))
     while (await agent.hear("report_ack")).report_ack.sequence < 2:
         pass
     agent.vanish()
-    await until(lambda: len(served.host.node_links.links) == 0)
-    written = reports_written(served)
-    again, welcome = await linked(served)
+    await until(lambda: len(controller.host.node_links.links) == 0)
+    written = reports_written(controller)
+    again, welcome = await connect_agent(controller)
     assert welcome.welcome.reports_acknowledged == 2
     await again.report(3, inventory=observation_pb2.Inventory(hostname="h3"))
     assert (await again.hear("report_ack")).report_ack.sequence == 3
-    assert reports_written(served) == written + 1
+    assert reports_written(controller) == written + 1
 
 
-async def test_report_committed_during_the_handshake_is_not_written_twice(served: Controller) -> None:
+async def test_report_committed_during_the_handshake_is_not_written_twice(controller: Controller) -> None:
     """An old link's commit may land between the next link's handshake and its first report."""
-    agent, welcome = await linked(served)
+    agent, welcome = await connect_agent(controller)
     assert welcome.welcome.reports_acknowledged == 0
 
     def late_commit(proposal: Any) -> None:
         body = observation_pb2.Inventory(hostname="from the old link")
         proposal.write(ROOT, "nodes/n1", INVENTORY, body, principal="node:n1", report=("s1", 1, 0))
 
-    await served.submit(late_commit)
-    written = reports_written(served)
+    await controller.submit(late_commit)
+    written = reports_written(controller)
     await agent.report(1, inventory=observation_pb2.Inventory(hostname="from the old link"))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert reports_written(served) == written
+    assert reports_written(controller) == written
 
 
-async def test_report_sequence_survives_a_restart(directory: Directory) -> None:
+async def test_report_sequence_survives_a_restart(directory: ControllerDirectory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
-        agent, _ = await linked(first)
+        agent, _ = await connect_agent(first)
         for number in (1, 2, 3):
             await agent.report_version(number, f"v{number}")
         while (await agent.hear("report_ack")).report_ack.sequence < 3:
             pass
     async with directory.served() as second:
-        _, welcome = await linked(second)
+        _, welcome = await connect_agent(second)
         assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_new_source_starts_at_sequence_one(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_new_source_starts_at_sequence_one(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report_version(1, "old")
     await agent.hear("report_ack")
     agent.vanish()
-    await until(lambda: len(served.host.node_links.links) == 0)
-    renewed, welcome = await linked(served, source="s2")
+    await until(lambda: len(controller.host.node_links.links) == 0)
+    renewed, welcome = await connect_agent(controller, source="s2")
     assert welcome.welcome.reports_acknowledged == 0
     await renewed.report_version(1, "new")
     await renewed.hear("report_ack")
-    assert version_of(served) == "new"
+    assert version_of(controller) == "new"
 
 
-async def test_sequence_gap_closes_the_link_with_the_expected_number(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_sequence_gap_closes_the_link_with_the_expected_number(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report_version(1, "1.0")
     await agent.report_version(3, "3.0")
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
     assert "report is out of sequence: expected 2, got 3" in end.goodbye.message
-    assert version_of(served) in ("", "1.0")
+    assert version_of(controller) in ("", "1.0")
 
 
-async def test_invalid_reports_close_the_link_and_change_nothing(served: Controller) -> None:
+async def test_invalid_reports_close_the_link_and_change_nothing(controller: Controller) -> None:
     huge = node_pb2.ActualState(policy_version="x" * (MAX_REPORT_BYTES + 1))
     many = observation_pb2.BlobRef(
         size_bytes=1,
@@ -170,17 +170,17 @@ async def test_invalid_reports_close_the_link_and_change_nothing(served: Control
         ("too many chunks", {"inventory": observation_pb2.Inventory(blobs=[many])}),
         ("invalid digest", {"inventory": observation_pb2.Inventory(blobs=[no_digest])}),
     ):
-        agent, _ = await linked(served)
+        agent, _ = await connect_agent(controller)
         await agent.report(1, **body)
         end = await agent.hear("goodbye")
         assert end.goodbye.reason == PROTOCOL_ERROR
         assert cause in end.goodbye.message
-        await until(lambda: len(served.host.node_links.links) == 0)
-    assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 0
+        await until(lambda: len(controller.host.node_links.links) == 0)
+    assert last_report_sequence(controller.replica.state, ROOT, "n1", "s1") == 0
 
 
-async def test_inventory_and_later_reports_wait_for_its_chunks(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_inventory_and_later_reports_wait_for_its_chunks(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.report_version(2, "2.0")
     want = await agent.hear("want_values")
@@ -188,41 +188,41 @@ async def test_inventory_and_later_reports_wait_for_its_chunks(served: Controlle
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0]))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
-    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
-    assert version_of(served) == ""
+    assert controller.body(ROOT, "nodes/n1", INVENTORY) is None
+    assert version_of(controller) == ""
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
-    assert version_of(served) == "2.0"
-    blobs = served.host.node_links.link_manager.blobs
+    assert version_of(controller) == "2.0"
+    blobs = controller.host.node_links.link_manager.blobs
     assert await asyncio.gather(*(blobs.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
 
 
 async def test_an_inventory_waits_until_another_replica_has_its_chunks(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
     monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
-    other, (agent, _) = Following(served.host.blobs.additions), await linked(served)
-    await served.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
+    other, (agent, _) = ManualFollower(controller.host.blobs.additions), await connect_agent(controller)
+    await controller.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
     await agent.report_version(1, "2.0")
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
     await agent.report(2, inventory=inventory(CHUNKS[0]))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    await served.idle()
-    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
+    await controller.idle()
+    assert controller.body(ROOT, "nodes/n1", INVENTORY) is None
     await other.copy_all()
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
 
 
 async def test_blob_waits_for_free_space_without_closing_the_link(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "CHUNK_RETRY_S", 0.05)
-    agent, _ = await linked(served)
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
-    with patch.object(served.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")):
+    with patch.object(controller.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")):
         for _ in range(3):
             assert list((await agent.hear("want_values")).want_values.digests) == [chunk.digest]
             await agent.say(chunk=chunk)
@@ -231,31 +231,31 @@ async def test_blob_waits_for_free_space_without_closing_the_link(
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
 
 
-async def test_chunk_uploaded_only_by_another_domain_is_requested(served: Controller) -> None:
+async def test_chunk_uploaded_only_by_another_domain_is_requested(controller: Controller) -> None:
     digest = sha256_digest(CHUNKS[0])
-    await served.host.node_links.link_manager.blobs.put(digest, CHUNKS[0], "other")
-    agent, _ = await linked(served)
+    await controller.host.node_links.link_manager.blobs.put(digest, CHUNKS[0], "other")
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     assert list((await agent.hear()).want_values.digests) == [digest]
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert await served.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(digest) == {
+    assert await controller.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(digest) == {
         "other",
         ROOT,
     }
 
 
-async def test_stored_chunks_are_not_requested_again(served: Controller) -> None:
+async def test_stored_chunks_are_not_requested_again(controller: Controller) -> None:
     for chunk in CHUNKS:
-        await served.host.node_links.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
-    agent, _ = await linked(served)
+        await controller.host.node_links.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     frame = await agent.hear()
     assert frame.report_ack.sequence == 1
 
 
-async def test_chunk_with_a_wrong_digest_closes_the_link(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_chunk_with_a_wrong_digest_closes_the_link(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.hear("want_values")
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=b"forged"))
@@ -264,14 +264,14 @@ async def test_chunk_with_a_wrong_digest_closes_the_link(served: Controller) -> 
     assert "does not match its digest" in end.goodbye.message
 
 
-async def test_compressed_chunk_is_stored_uncompressed(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_compressed_chunk_is_stored_uncompressed(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     digest = sha256_digest(CHUNKS[0])
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     await agent.hear("want_values")
     await agent.say(chunk={"digest": digest, "data": zlib.compress(CHUNKS[0]), "is_zlib": True})
     await agent.hear("report_ack")
-    assert await served.host.node_links.link_manager.blobs.get(digest) == CHUNKS[0]
+    assert await controller.host.node_links.link_manager.blobs.get(digest) == CHUNKS[0]
 
 
 @pytest.mark.parametrize(
@@ -279,8 +279,8 @@ async def test_compressed_chunk_is_stored_uncompressed(served: Controller) -> No
     [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "failed to decompress")],
     ids=["too large", "not zlib"],
 )
-async def test_invalid_compressed_chunk_closes_the_link(served: Controller, data: bytes, cause: str) -> None:
-    agent, _ = await linked(served)
+async def test_invalid_compressed_chunk_closes_the_link(controller: Controller, data: bytes, cause: str) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.hear("want_values")
     await agent.say(chunk={"digest": sha256_digest(CHUNKS[0]), "data": data, "is_zlib": True})
@@ -289,16 +289,18 @@ async def test_invalid_compressed_chunk_closes_the_link(served: Controller, data
     assert cause in end.goodbye.message
 
 
-async def test_unrequested_chunk_is_dropped(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_unrequested_chunk_is_dropped(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    assert await served.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [sha256_digest(b"junk")]
+    assert await controller.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
+        sha256_digest(b"junk")
+    ]
 
 
-async def test_too_many_in_flight_reports_close_the_link(served: Controller) -> None:
-    agent, _ = await linked(served)
+async def test_too_many_in_flight_reports_close_the_link(controller: Controller) -> None:
+    agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     for number in range(2, MAX_REPORTS_IN_FLIGHT + 2):
         await agent.report_version(number, "x")

@@ -20,17 +20,17 @@ from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
 
 
-class Guarded:
+class MtlsHarness:
     """A controller by mutual TLS, with the nodes n1 and n2."""
 
-    def __init__(self, served: Controller, tree: CertificateTree) -> None:
-        self.served = served
+    def __init__(self, controller: Controller, tree: CertificateTree) -> None:
+        self.served = controller
         self.tree = tree
 
     def leaf(self, name: str, kind: Kind = Kind.NODE, at: datetime | None = None) -> Credentials:
@@ -53,15 +53,15 @@ class Guarded:
 
 
 @pytest.fixture
-async def guarded(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Guarded]:
-    directory = Directory(tmp_path / "controller", certificate_tree)
+async def harness(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[MtlsHarness]:
+    directory = ControllerDirectory(tmp_path / "controller", certificate_tree)
     async with directory.served() as served:
         for node in ("n1", "n2"):
             await served.create_node(node)
-        yield Guarded(served, certificate_tree)
+        yield MtlsHarness(served, certificate_tree)
 
 
-async def ending(call: Any) -> grpc.aio.AioRpcError:
+async def wait_for_stream_error(call: Any) -> grpc.aio.AioRpcError:
     """How a stream ends."""
     with pytest.raises(grpc.aio.AioRpcError) as ended:  # noqa: PT012 frames may come before
         while await call.read() is not grpc.aio.EOF:
@@ -69,34 +69,34 @@ async def ending(call: Any) -> grpc.aio.AioRpcError:
     return ended.value
 
 
-async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(guarded: Guarded) -> None:
-    old = guarded.leaf("n1")
-    agent, other = guarded.agent("n1", old), guarded.agent("n2", guarded.leaf("n2"))
+async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(harness: MtlsHarness) -> None:
+    old = harness.leaf("n1")
+    agent, other = harness.agent("n1", old), harness.agent("n2", harness.leaf("n2"))
     assert (await agent.greet()).HasField("welcome")
     assert (await other.greet()).HasField("welcome")
-    await guarded.revoke("node:n1")
-    ended = await ending(agent.call)
+    await harness.revoke("node:n1")
+    ended = await wait_for_stream_error(agent.call)
     assert ended.code() is grpc.StatusCode.UNAUTHENTICATED
     assert "was revoked" in str(ended.details())
     await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert await other.hear("heartbeat_ack")
-    again = guarded.agent("n1", old)
-    assert (await ending(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    (revoked_caller,) = guarded.served.host.signals.read(RevokedCaller)
+    again = harness.agent("n1", old)
+    assert (await wait_for_stream_error(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
+    (revoked_caller,) = harness.served.host.signals.read(RevokedCaller)
     assert revoked_caller.principal == "node:n1"
-    await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in guarded.audited())
-    renewed = guarded.agent("n1", guarded.leaf("n1", at=utc_now() + timedelta(seconds=2)))
+    await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in harness.audited())
+    renewed = harness.agent("n1", harness.leaf("n1", at=utc_now() + timedelta(seconds=2)))
     assert (await renewed.greet()).HasField("welcome")
 
 
-async def test_relayed_node_is_checked_against_its_own_certificate(guarded: Guarded) -> None:
-    relay = ScriptedRelay(guarded.served, shown=guarded.leaf("relay-1", Kind.RELAY))
+async def test_relayed_node_is_checked_against_its_own_certificate(harness: MtlsHarness) -> None:
+    relay = ScriptedRelay(harness.served, shown=harness.leaf("relay-1", Kind.RELAY))
     await relay.greet()
-    old = guarded.leaf("n1")
+    old = harness.leaf("n1")
     assert (await relay.bring(0, "n1", vouching=old)).HasField("welcome")
-    assert (await relay.bring(1, "n2", vouching=guarded.leaf("n2"))).HasField("welcome")
+    assert (await relay.bring(1, "n2", vouching=harness.leaf("n2"))).HasField("welcome")
 
-    await guarded.revoke("node:n1")
+    await harness.revoke("node:n1")
 
     said = (await relay.hear_node(0)).response.goodbye
     assert said.reason == nodelink_pb2.LINK_END_IDENTITY
@@ -105,23 +105,23 @@ async def test_relayed_node_is_checked_against_its_own_certificate(guarded: Guar
     again = await relay.bring(0, "n1", vouching=old)
     assert again.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     assert "was revoked" in again.goodbye.message
-    assert "n2" in {link.node for link in guarded.served.host.node_links.links}
+    assert "n2" in {link.node for link in harness.served.host.node_links.links}
     await until(
         lambda: (
-            [revoked_caller.principal for revoked_caller in guarded.served.host.signals.read(RevokedCaller)]
+            [revoked_caller.principal for revoked_caller in harness.served.host.signals.read(RevokedCaller)]
             == ["node:n1"]
         )
     )
 
 
-async def test_revoked_relay_is_disconnected_with_all_its_nodes(guarded: Guarded) -> None:
-    shown = guarded.leaf("relay-1", Kind.RELAY)
-    relay = ScriptedRelay(guarded.served, shown=shown)
+async def test_revoked_relay_is_disconnected_with_all_its_nodes(harness: MtlsHarness) -> None:
+    shown = harness.leaf("relay-1", Kind.RELAY)
+    relay = ScriptedRelay(harness.served, shown=shown)
     await relay.greet()
-    assert (await relay.bring(0, "n1", vouching=guarded.leaf("n1"))).HasField("welcome")
-    await guarded.revoke("relay:relay-1")
-    assert (await ending(relay.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    await until(lambda: not guarded.served.host.relay_links.streams)
-    await until(lambda: not len(guarded.served.host.node_links.links))
-    again = ScriptedRelay(guarded.served, shown=shown)
-    assert (await ending(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
+    assert (await relay.bring(0, "n1", vouching=harness.leaf("n1"))).HasField("welcome")
+    await harness.revoke("relay:relay-1")
+    assert (await wait_for_stream_error(relay.call)).code() is grpc.StatusCode.UNAUTHENTICATED
+    await until(lambda: not harness.served.host.relay_links.streams)
+    await until(lambda: not len(harness.served.host.node_links.links))
+    again = ScriptedRelay(harness.served, shown=shown)
+    assert (await wait_for_stream_error(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from tests.support.clock import Clock
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, PENDING, deliveries, issue, lasting
+from tests.unit.controller.nodelink.command_steps import AT_MOST_ONCE, PENDING, duration, issue_command, list_deliveries
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import until
 
 
 async def may_leave(agent: ScriptedAgent) -> bool:
-    await agent.say(leave_request={"return_after": lasting(600)})
+    await agent.say(leave_request={"return_after": duration(600)})
     return bool((await agent.hear("leave_answer")).leave_answer.granted)
 
 
 async def test_commands_for_a_possibly_departed_agent_wait_until_it_polls_again(
-    served: Controller, clock: Clock
+    controller: Controller, clock: Clock
 ) -> None:
-    agent = ScriptedAgent(served)
-    await agent.greet(connect_interval=lasting(600))
+    agent = ScriptedAgent(controller)
+    await agent.greet(connect_interval=duration(600))
     await until(lambda: may_leave(agent))
-    command = await issue(served, "n1", semantics=AT_MOST_ONCE)
+    command = await issue_command(controller, "n1", semantics=AT_MOST_ONCE)
     await clock.advance(seconds=1)
-    assert [each.state for each in await deliveries(served, command.name)] == [PENDING]
+    assert [each.state for each in await list_deliveries(controller, command.name)] == [PENDING]
     assert not await may_leave(agent)
     assert (await agent.hear("command")).command.command_id == command.id

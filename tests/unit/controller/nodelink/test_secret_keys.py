@@ -14,18 +14,18 @@ from souverix.trust.files import Credentials
 from souverix.v1 import reconnect_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 
 @pytest.fixture
-def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDirectory:
+    return ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
-def pinned(served: Controller) -> Any:
-    return served.body(ROOT, "nodes/n1", AGENT_KEY)
+def pinned_key(controller: Controller) -> Any:
+    return controller.body(ROOT, "nodes/n1", AGENT_KEY)
 
 
 class AgentWithSecrets(ScriptedAgent):
@@ -40,7 +40,7 @@ class AgentWithSecrets(ScriptedAgent):
 
 
 async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
-    served: Controller, own: Credentials
+    controller: Controller, own: Credentials
 ) -> None:
     recorded = []
     for public_key, certificates in (
@@ -50,11 +50,11 @@ async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
         (b"2" * 32, [b"renewed leaf", b"next authority"]),
         (b"", []),
     ):
-        agent = AgentWithSecrets(served, shown=own)
+        agent = AgentWithSecrets(controller, shown=own)
         agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=public_key, certificates=certificates)
         assert (await agent.greet()).HasField("welcome")
         agent.vanish()
-        found = pinned(served).encryption_key
+        found = pinned_key(controller).encryption_key
         recorded.append((found.public_key[:1], *found.certificates))
     assert recorded == [
         (b"1", b"leaf", b"authority"),
@@ -63,12 +63,12 @@ async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
         (b"2", b"renewed leaf", b"next authority"),
         (b"",),
     ]
-    assert pinned(served).certificate == fingerprint(own.leaf)
+    assert pinned_key(controller).certificate == fingerprint(own.leaf)
 
 
-async def test_malformed_encryption_key_is_rejected(served: Controller, own: Credentials) -> None:
-    agent = AgentWithSecrets(served, shown=own)
+async def test_malformed_encryption_key_is_rejected(controller: Controller, own: Credentials) -> None:
+    agent = AgentWithSecrets(controller, shown=own)
     agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=b"short")
     answer = await agent.greet()
     assert "encryption_key must be 32 bytes" in answer.goodbye.message
-    assert pinned(served) is None
+    assert pinned_key(controller) is None

@@ -16,20 +16,20 @@ from souverix.v1 import node_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.builders.components import app_state, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.agent_controllers import ControllerDirectory, agent_signing_key
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 
 
 @pytest.fixture
-def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDirectory:
+    return ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
 @pytest.fixture
-async def relay(served: Controller) -> ScriptedRelay:
+async def relay(controller: Controller) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
-    relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
+    relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.greet()).HasField("welcome")
     return relay
 
@@ -39,47 +39,49 @@ def report_of(version: str, sequence: int = 1) -> nodelink_pb2.ConnectRequest:
     return nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report(sequence=sequence, actual_state=state))
 
 
-def signed(
+def sign_frame(
     frame: nodelink_pb2.ConnectRequest, token: bytes, node: str = "n1", number: int = 1
 ) -> nodelink_pb2.SignedFrame:
     raw = frame.SerializeToString()
-    signature = key_of(node).sign(build_signed_frame_message(token, number, raw))
+    signature = agent_signing_key(node).sign(build_signed_frame_message(token, number, raw))
     return nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
 
 
 async def test_relayed_frame_takes_effect_if_the_agent_signed_it(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     welcome = (await relay.bring(0, "n1", vouching=own)).welcome
     assert welcome.signed
-    await relay.request(0, signed=signed(report_of("v1"), welcome.session_token))
+    await relay.request(0, signed=sign_frame(report_of("v1"), welcome.session_token))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_relayed_attestation_statement_is_not_a_protocol_error(
-    served: Controller, relay: ScriptedRelay, own: Credentials
+    controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
     # It answers no challenge, which is no breach of the protocol: the link goes on.
-    await relay.request(0, signed=signed(unsigned_statement(token), token))
-    await relay.request(0, signed=signed(report_of("v1"), token, number=2))
+    await relay.request(0, signed=sign_frame(unsigned_statement(token), token))
+    await relay.request(0, signed=sign_frame(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
 
 
-async def test_duplicate_signed_frame_is_ignored(served: Controller, relay: ScriptedRelay, own: Credentials) -> None:
+async def test_duplicate_signed_frame_is_ignored(
+    controller: Controller, relay: ScriptedRelay, own: Credentials
+) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
     for frame in (unsigned_statement(token), report_of("v9")):
-        await relay.request(0, signed=signed(frame, token))
-    await relay.request(0, signed=signed(report_of("v1"), token, number=2))
+        await relay.request(0, signed=sign_frame(frame, token))
+    await relay.request(0, signed=sign_frame(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
-    served: Controller, own: Credentials
+    controller: Controller, own: Credentials
 ) -> None:
-    agent = ScriptedAgent(served, shown=served.leaf(Kind.RELAY, "relay-1"), vouching=own)
+    agent = ScriptedAgent(controller, shown=controller.leaf(Kind.RELAY, "relay-1"), vouching=own)
     assert (await agent.greet()).welcome.signed
     await agent.report_version(1, "v9")
     assert "unsigned" in (await agent.hear("goodbye")).goodbye.message
@@ -91,17 +93,17 @@ async def test_a_relay_cannot_send_fragments_for_a_node(relay: ScriptedRelay, ow
     assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
 
 
-async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(served: Controller) -> None:
-    relay, nodes = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1")), range(40)
+async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(controller: Controller) -> None:
+    relay, nodes = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1")), range(40)
     await relay.say(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
     await relay.hear_kind("welcome")
-    public_key, exchange_key = key_of("n1").public_key, bytes([9]) + bytes(31)
+    public_key, exchange_key = agent_signing_key("n1").public_key, bytes([9]) + bytes(31)
     hello = {"node": "n1", "source": "s", "run": "r", "public_key": public_key, "exchange_key": exchange_key}
     for index in nodes:
         await relay.request(index, hello=hello)
     await relay.say(heartbeats={"number": 1})
     await relay.hear_kind("heartbeats")
-    await served.idle()
+    await controller.idle()
     await relay.say(heartbeats={"number": 2})
     await relay.hear_kind("heartbeats")
     challenged = {frame.node for frame in relay.waiting}
@@ -110,38 +112,38 @@ async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(s
     assert (await relay.hear()).responses.responses[0].node == max(set(nodes) - challenged)
 
 
-async def test_directly_connected_agent_need_not_sign_frames(served: Controller, own: Credentials) -> None:
-    agent = ScriptedAgent(served, shown=own)
+async def test_directly_connected_agent_need_not_sign_frames(controller: Controller, own: Credentials) -> None:
+    agent = ScriptedAgent(controller, shown=own)
     assert not (await agent.greet()).welcome.signed
     await agent.report_version(1, "v1")
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
 
 
-def altered(token: bytes) -> nodelink_pb2.ConnectRequest:
-    said = signed(report_of("v1"), token)
+def altered_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
+    said = sign_frame(report_of("v1"), token)
     said.frame = report_of("v9").SerializeToString()
     return nodelink_pb2.ConnectRequest(signed=said)
 
 
-def forged(token: bytes) -> nodelink_pb2.ConnectRequest:
-    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token, "relay-1"))
+def forged_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(signed=sign_frame(report_of("v9"), token, "relay-1"))
 
 
 def from_another_session(token: bytes) -> nodelink_pb2.ConnectRequest:
-    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), b"another"))
+    return nodelink_pb2.ConnectRequest(signed=sign_frame(report_of("v9"), b"another"))
 
 
 def after_a_gap(token: bytes) -> nodelink_pb2.ConnectRequest:
-    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token, number=2))
+    return nodelink_pb2.ConnectRequest(signed=sign_frame(report_of("v9"), token, number=2))
 
 
-def renumbered(token: bytes) -> nodelink_pb2.ConnectRequest:
+def renumbered_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     said = after_a_gap(token)
     said.signed.number = 1
     return said
 
 
-def unsigned(token: bytes) -> nodelink_pb2.ConnectRequest:
+def unsigned_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     return report_of("v9")
 
 
@@ -155,24 +157,24 @@ def unsigned_statement(token: bytes) -> nodelink_pb2.ConnectRequest:
 
 def no_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     raw = b"\xff\xff"
-    signature = key_of("n1").sign(build_signed_frame_message(token, 1, raw))
+    signature = agent_signing_key("n1").sign(build_signed_frame_message(token, 1, raw))
     return nodelink_pb2.ConnectRequest(signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1))
 
 
 def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
-    inner = nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token))
-    return nodelink_pb2.ConnectRequest(signed=signed(inner, token))
+    inner = nodelink_pb2.ConnectRequest(signed=sign_frame(report_of("v9"), token))
+    return nodelink_pb2.ConnectRequest(signed=sign_frame(inner, token))
 
 
 @pytest.mark.parametrize(
     "say",
     [
-        altered,
-        forged,
+        altered_frame,
+        forged_frame,
         from_another_session,
         after_a_gap,
-        renumbered,
-        unsigned,
+        renumbered_frame,
+        unsigned_frame,
         unsigned_result,
         unsigned_statement,
         no_frame,
@@ -180,11 +182,11 @@ def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
     ],
 )
 async def test_relay_cannot_modify_or_forge_node_frames(
-    served: Controller, relay: ScriptedRelay, own: Credentials, say: Callable[[bytes], nodelink_pb2.ConnectRequest]
+    controller: Controller, relay: ScriptedRelay, own: Credentials, say: Callable[[bytes], nodelink_pb2.ConnectRequest]
 ) -> None:
     welcome = (await relay.bring(0, "n1", vouching=own)).welcome
     await relay.requests((0, say(welcome.session_token)))
     end = (await relay.hear_node(0)).response.goodbye
     assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    assert len(served.host.relay_links.streams) == 1
+    assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    assert len(controller.host.relay_links.streams) == 1

@@ -34,10 +34,10 @@ from tests.support.builders.components import app_state
 from tests.support.fakes.federation_fixture import ROOT
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
-from tests.unit.controller.agent_controllers import Directory, link_state
+from tests.unit.controller.agent_controllers import ControllerDirectory, link_state
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import SUCCEEDED, deliveries, issue, lasting
-from tests.unit.node.made_up import settings, state_report
+from tests.unit.controller.nodelink.command_steps import SUCCEEDED, duration, issue_command, list_deliveries
+from tests.unit.node.made_up import agent_settings, state_report
 
 THIN, FAR, FAST = (4_000, 0.6), (32_000, 5.0), (10_000_000, 0.001)
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -60,7 +60,7 @@ class LargeHost(SyntheticHost):
 
 
 @dataclass
-class Site:
+class SlowLinkHarness:
     """A controller, a slow line, and what agents dial."""
 
     served: Controller
@@ -85,7 +85,7 @@ class Site:
         backlog = Backlog(state.database, AgentIdentity(state.database, node))
         for report in reports:
             backlog.append(report, {})
-        chosen = replace(settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0)
+        chosen = replace(agent_settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0)
         config = self.path / node / "config"
         agent = Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.5)
         self.run(agent.run)
@@ -124,10 +124,10 @@ class Site:
         document = Struct()
         document.update({"text": noise(size_bytes, size_bytes)})
         action = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
-        command = await issue(self.served, node, action=action, ttl=lasting(3_600))
+        command = await issue_command(self.served, node, action=action, ttl=duration(3_600))
 
         async def has_succeeded() -> bool:
-            return [each.state for each in await deliveries(self.served, command.name)] == [SUCCEEDED]
+            return [each.state for each in await list_deliveries(self.served, command.name)] == [SUCCEEDED]
 
         await self.until(has_succeeded, cut_every_s)
 
@@ -144,13 +144,13 @@ def _default_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[Site]:
-    directory = Directory(
+async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[SlowLinkHarness]:
+    directory = ControllerDirectory(
         path / "controller", enrollment="open", heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     )
     async with directory.served() as served, contextlib.AsyncExitStack() as stack:
         line = SlowMemoryLink(served.address, *speed)
-        site = Site(served, path, stack, line, line.address)
+        site = SlowLinkHarness(served, path, stack, line, line.address)
         if place == "above the relay":
             site.address = await site.start_relay(line.address)
         elif place == "below the relay":

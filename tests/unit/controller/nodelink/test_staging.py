@@ -53,16 +53,16 @@ def is_signed(message: bytes, signature: bytes) -> bool:
     return Ed25519Verifier().verify(KEY.public_key, message, signature)
 
 
-def staged(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> StagedBacklog:
+def stage_chunks(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> StagedBacklog:
     staging = StagedBacklog("n1", "s1", first)
     for chunk in chunks:
         staging.add_chunk(chunk)
     return staging
 
 
-def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
+def rejection_reason(*chunks: nodelink_pb2.ReplayChunk) -> str:
     """The reason for which the last of some chunks is refused; what came before it stays as it was."""
-    staging = staged(*chunks[:-1])
+    staging = stage_chunks(*chunks[:-1])
     before = (list(staging.reports), staging.head, staging.next_chunk)
     with pytest.raises(BacklogViolation) as violation:
         staging.add_chunk(chunks[-1])
@@ -73,7 +73,7 @@ def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
 
 def test_valid_backlog_is_staged_in_order_and_its_end_is_verified() -> None:
     sender = Sender()
-    staging = staged(*sender.chunks)
+    staging = stage_chunks(*sender.chunks)
     staging.verify_final_signature(sender.chunks[-1], TOKEN, is_signed)
     sequences = [nodelink_pb2.Report.FromString(raw).sequence for raw in staging.reports]
     assert sequences == [1, 2, 3, 4, 5, 6]
@@ -86,22 +86,22 @@ def test_a_flipped_bit_breaks_the_chain(bit: int) -> None:
     raw = bytearray(chunk.reports[1])
     raw[(bit // 8) % len(raw)] ^= 1 << (bit % 8)
     chunk.reports[1] = bytes(raw)
-    assert refused(chunk) == "CHAIN_BROKEN"
+    assert rejection_reason(chunk) == "CHAIN_BROKEN"
 
 
 def test_missing_and_reordered_chunks_are_detected() -> None:
     first, second, third = Sender().chunks
-    assert refused(first, third) == "CHUNK_MISSING"
-    assert refused(second) == "CHUNK_MISSING"
+    assert rejection_reason(first, third) == "CHUNK_MISSING"
+    assert rejection_reason(second) == "CHUNK_MISSING"
     renumbered = nodelink_pb2.ReplayChunk()
     renumbered.CopyFrom(third)
     renumbered.number = 2
-    assert refused(first, renumbered) == "CHAIN_BROKEN"
+    assert rejection_reason(first, renumbered) == "CHAIN_BROKEN"
 
 
 def test_duplicate_chunk_is_ignored_and_conflicting_chunk_is_rejected() -> None:
     first, second, _ = Sender().chunks
-    staging = staged(first, second)
+    staging = stage_chunks(first, second)
     assert staging.add_chunk(first) is False
     assert staging.last == 4
     other = Sender(2).chunks[0]
@@ -110,12 +110,12 @@ def test_duplicate_chunk_is_ignored_and_conflicting_chunk_is_rejected() -> None:
     for raw in other.reports:
         head = chain_next(head, raw)
     other.chain_hash = head
-    assert refused(first, second, other) == "CHUNK_REPEATED"
+    assert rejection_reason(first, second, other) == "CHUNK_REPEATED"
 
 
 def test_invalid_chunk_number_is_rejected() -> None:
     zero = nodelink_pb2.ReplayChunk(number=0, reports=[report(1)])
-    assert refused(zero) == "CHUNK_REPEATED"
+    assert rejection_reason(zero) == "CHUNK_REPEATED"
 
 
 def resealed(change: Callable[[list[bytes]], None]) -> nodelink_pb2.ReplayChunk:
@@ -146,7 +146,7 @@ def test_out_of_order_and_future_reports_are_rejected() -> None:
         raws[1] = raws[0]
 
     for change in (swap, skip, ahead, again):
-        assert refused(resealed(change)) == "SEQUENCE_BROKEN"
+        assert rejection_reason(resealed(change)) == "SEQUENCE_BROKEN"
 
 
 def test_malformed_or_unwritable_report_is_rejected() -> None:
@@ -161,22 +161,22 @@ def test_malformed_or_unwritable_report_is_rejected() -> None:
         inventory.blobs.add(digest="none", size_bytes=1)
         raws[2] = nodelink_pb2.Report(sequence=3, inventory=inventory).SerializeToString()
 
-    assert refused(resealed(garbage)) == "UNDECODABLE"
-    assert refused(resealed(nothing)) == "REPORT_INVALID"
-    assert refused(resealed(bad_digest)) == "REPORT_INVALID"
+    assert rejection_reason(resealed(garbage)) == "UNDECODABLE"
+    assert rejection_reason(resealed(nothing)) == "REPORT_INVALID"
+    assert rejection_reason(resealed(bad_digest)) == "REPORT_INVALID"
 
 
 def test_oversized_and_empty_chunks_are_rejected() -> None:
     big = nodelink_pb2.ReplayChunk(number=1, reports=[bytes(MAX_CHUNK_BYTES + 1)])
-    assert refused(big) == "OVERSIZED"
+    assert rejection_reason(big) == "OVERSIZED"
     many = nodelink_pb2.ReplayChunk(number=1, reports=[b""] * (MAX_REPORTS + 1))
-    assert refused(many) == "OVERSIZED"
-    assert refused(nodelink_pb2.ReplayChunk(number=1)) == "CHUNK_EMPTY"
+    assert rejection_reason(many) == "OVERSIZED"
+    assert rejection_reason(nodelink_pb2.ReplayChunk(number=1)) == "CHUNK_EMPTY"
 
 
 def test_truncated_backlog_cannot_be_completed() -> None:
     sender = Sender()
-    staging = staged(*sender.chunks[:2])
+    staging = stage_chunks(*sender.chunks[:2])
     stolen = nodelink_pb2.ReplayChunk(number=3, signature=sender.chunks[-1].signature)
     stolen.chain_hash = staging.head
     assert staging.add_chunk(stolen)
@@ -188,7 +188,7 @@ def test_truncated_backlog_cannot_be_completed() -> None:
 @pytest.mark.parametrize("what", ["key", "token", "remaining"])
 def test_end_signature_with_the_wrong_key_or_content_is_rejected(what: str) -> None:
     sender = Sender()
-    staging, end = staged(*sender.chunks), sender.chunks[-1]
+    staging, end = stage_chunks(*sender.chunks), sender.chunks[-1]
     token = TOKEN
     if what == "key":
         message = replay_end_message(TOKEN, 6, 0, staging.head)
@@ -217,14 +217,14 @@ def test_interrupted_replay_resumes_only_with_the_same_node_source_and_start() -
     sender = Sender()
     parked = SuspendedReplays()
     for source, first, expected in (("s1", 1, 4), ("s2", 1, 0), ("s1", 5, 4)):
-        parked.suspend(staged(*sender.chunks[:2]), 0.0)
+        parked.suspend(stage_chunks(*sender.chunks[:2]), 0.0)
         assert parked.resume("n1", source, first, 1.0).last == expected
     assert parked.resume("n1", "s1", 1, 1.0).last == 0
 
 
 def test_interrupted_replays_are_evicted_by_age_and_size() -> None:
     parked = SuspendedReplays()
-    parked.suspend(staged(*Sender().chunks[:2]), 0.0)
+    parked.suspend(stage_chunks(*Sender().chunks[:2]), 0.0)
     assert parked.resume("n1", "s1", 1, SUSPENDED_TTL_S + 1).last == 0
     for number in range(3):
         held = StagedBacklog(f"n{number}", "s1", 1)

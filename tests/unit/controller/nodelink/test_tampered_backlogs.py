@@ -27,9 +27,9 @@ from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.builders.components import app_state, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.agent_controllers import ControllerDirectory, agent_signing_key
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import deliveries, issue, reached
+from tests.unit.controller.nodelink.command_steps import issue_command, list_deliveries, wait_for_delivery
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -40,14 +40,14 @@ Chunk = nodelink_pb2.ReplayChunk
 
 
 @pytest.fixture
-async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
-    async with Directory(tmp_path / "controller", certificate_tree).served() as controller:
+async def controller(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
+    async with ControllerDirectory(tmp_path / "controller", certificate_tree).served() as controller:
         await controller.create_node("n1")
         yield controller
 
 
-def fact(served: Controller, aspect: Aspect) -> Any:
-    return served.body(ROOT, "nodes/n1", aspect)
+def fact(controller: Controller, aspect: Aspect) -> Any:
+    return controller.body(ROOT, "nodes/n1", aspect)
 
 
 def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
@@ -57,9 +57,9 @@ def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
     ]
 
 
-async def returning(served: Controller) -> ScriptedAgent:
+async def reconnect_agent(controller: Controller) -> ScriptedAgent:
     """The node's own agent, behind its lock, with its turn."""
-    agent = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
+    agent = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
     welcome = await agent.greet(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked, welcome
     await agent.hear("replay_turn")
@@ -71,7 +71,7 @@ def shown_by(agent: ScriptedAgent) -> x509.Certificate:
     return agent.vouching.leaf
 
 
-def rechained(agent: ScriptedAgent, chunk: Chunk) -> None:
+def recompute_chain(agent: ScriptedAgent, chunk: Chunk) -> None:
     """What a forger without the key can do: the chain is right, the signature stays."""
     head = chain_start(agent.node, agent.source, 1)
     for raw in chunk.reports:
@@ -87,26 +87,26 @@ def flip_a_bit(agent: ScriptedAgent, chunk: Chunk) -> None:
 
 def flip_a_bit_and_chain_anew(agent: ScriptedAgent, chunk: Chunk) -> None:
     flip_a_bit(agent, chunk)
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def reorder(agent: ScriptedAgent, chunk: Chunk) -> None:
     chunk.reports[1], chunk.reports[2] = chunk.reports[2], chunk.reports[1]
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def drop_one(agent: ScriptedAgent, chunk: Chunk) -> None:
     del chunk.reports[1]
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def cut_the_end(agent: ScriptedAgent, chunk: Chunk) -> None:
     del chunk.reports[2:]
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def sign_by_another_key(agent: ScriptedAgent, chunk: Chunk) -> None:
-    chunk.CopyFrom(other_agent(agent, key_of("another"), agent.token).chunk(1, *backlog()))
+    chunk.CopyFrom(other_agent(agent, agent_signing_key("another"), agent.token).chunk(1, *backlog()))
 
 
 def sign_over_another_session(agent: ScriptedAgent, chunk: Chunk) -> None:
@@ -115,7 +115,7 @@ def sign_over_another_session(agent: ScriptedAgent, chunk: Chunk) -> None:
 
 def come_from_the_future(agent: ScriptedAgent, chunk: Chunk) -> None:
     chunk.CopyFrom(agent.chunk(1_000_000, *backlog()))
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def skip_a_chunk(agent: ScriptedAgent, chunk: Chunk) -> None:
@@ -128,12 +128,12 @@ def hide_what_is_left(agent: ScriptedAgent, chunk: Chunk) -> None:
 
 def say_nothing(agent: ScriptedAgent, chunk: Chunk) -> None:
     chunk.reports[2] = nodelink_pb2.Report(sequence=3).SerializeToString()
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 def say_what_is_no_report(agent: ScriptedAgent, chunk: Chunk) -> None:
     chunk.reports[2] = b"\xff\xff\xff"
-    rechained(agent, chunk)
+    recompute_chain(agent, chunk)
 
 
 class _Other(ScriptedAgent):
@@ -165,19 +165,19 @@ TAMPERED = [
 
 @pytest.mark.parametrize(("tamper", "reason"), TAMPERED, ids=[t.__name__ for t, _ in TAMPERED])
 async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
-    served: Controller, tamper: Callable[[ScriptedAgent, Chunk], None], reason: str
+    controller: Controller, tamper: Callable[[ScriptedAgent, Chunk], None], reason: str
 ) -> None:
-    agent = await returning(served)
+    agent = await reconnect_agent(controller)
     chunk = agent.chunk(1, *backlog())
     tamper(agent, chunk)
     await agent.say(replay_chunk=chunk)
     assert (await agent.hear("isolated")).isolated.reason == reason
 
-    assert fact(served, ACTUAL_STATE) is None
-    assert fact(served, INVENTORY) is None
-    assert fact(served, LIFECYCLE).phase == QUARANTINED
-    assert fact(served, LIFECYCLE).exit_condition
-    found = fact(served, RECONNECT_INCIDENT)
+    assert fact(controller, ACTUAL_STATE) is None
+    assert fact(controller, INVENTORY) is None
+    assert fact(controller, LIFECYCLE).phase == QUARANTINED
+    assert fact(controller, LIFECYCLE).exit_condition
+    found = fact(controller, RECONNECT_INCIDENT)
     assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_BACKLOG_REJECTED, reason)
     assert found.source.startswith("ipv4:127.0.0.1:")
     assert found.certificate == fingerprint(shown_by(agent))
@@ -191,8 +191,8 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert (seen.chain_computed == chunk.chain_hash) is (reason != "CHAIN_BROKEN")
 
 
-async def test_valid_reports_before_a_violation_also_have_no_effect(served: Controller) -> None:
-    agent = await returning(served)
+async def test_valid_reports_before_a_violation_also_have_no_effect(controller: Controller) -> None:
+    agent = await reconnect_agent(controller)
     whole = agent.chunk(1, *backlog())
     head = chain_start(agent.node, agent.source, 1)
     for raw in whole.reports[:2]:
@@ -204,39 +204,39 @@ async def test_valid_reports_before_a_violation_also_have_no_effect(served: Cont
         )
     )
     assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
-    assert fact(served, ACTUAL_STATE) is None
-    seen = fact(served, RECONNECT_INCIDENT).backlog
+    assert fact(controller, ACTUAL_STATE) is None
+    seen = fact(controller, RECONNECT_INCIDENT).backlog
     assert (seen.reports_staged, seen.chunk, seen.chunk_first_report) == (2, 2, 3)
     assert seen.chain_computed == whole.chain_hash
 
 
-async def test_isolated_node_is_read_only_until_released_and_then_reconnects(served: Controller) -> None:
-    agent = await returning(served)
+async def test_isolated_node_is_read_only_until_released_and_then_reconnects(controller: Controller) -> None:
+    agent = await reconnect_agent(controller)
     chunk = agent.chunk(1, *backlog())
     flip_a_bit(agent, chunk)
     await agent.say(replay_chunk=chunk)
     await agent.hear("isolated")
-    look = await issue(served, "n1")
+    look = await issue_command(controller, "n1")
     frame = (await agent.hear("command")).command
     assert frame.action.HasField("ping")
     await agent.say(
         result=nodelink_pb2.CommandResult(command_id=frame.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     )
-    await reached(served, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
+    await wait_for_delivery(controller, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": {"a": 1}}}})
-    change = await issue(served, "n1", action=apply)
+    change = await issue_command(controller, "n1", action=apply)
     held = command_pb2.Delivery()
     async with asyncio.timeout(DEADLINE_S):
         while held.reason != "NODE_ISOLATED":
             await asyncio.sleep(0.01)
-            (held,) = await deliveries(served, change.name)
+            (held,) = await list_deliveries(controller, change.name)
     assert held.attempts == 0
     await agent.report_version(1, "smuggled")
     assert (await agent.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
     # Another incident does not lift the hold.
-    await ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"), key=key_of("n2")).greet()
-    again = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
+    await ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"), key=agent_signing_key("n2")).greet()
+    again = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
     welcome = await again.greet(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked
     assert (await again.hear()).isolated.reason == "BACKLOG_REJECTED"
@@ -247,16 +247,16 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(ser
         entered = apply_transition(held, asked, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
-    await served.submit(release)
+    await controller.submit(release)
     assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
-    assert fact(served, ACTUAL_STATE) is None
-    await until(lambda: not len(served.host.node_links.links))
+    assert fact(controller, ACTUAL_STATE) is None
+    await until(lambda: not len(controller.host.node_links.links))
 
-    true = await returning(served)
+    true = await reconnect_agent(controller)
     await true.say(replay_chunk=true.chunk(1, *backlog()))
     assert await true.hear("lock_released")
-    assert app_state(fact(served, ACTUAL_STATE)).version == f"v{REPORTS}"
+    assert app_state(fact(controller, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
-        lambda: fact(served, RECONNECT_INCIDENT).HasField("resolve_time") and fact(served, RECONNECT_INCIDENT)
+        lambda: fact(controller, RECONNECT_INCIDENT).HasField("resolve_time") and fact(controller, RECONNECT_INCIDENT)
     )
     assert resolved.backlog.chunk_digest

@@ -19,7 +19,7 @@ from tests.unit.node.made_up import NODE, state_report
 REPORTS = 6
 
 
-def recorded(directory: Path) -> None:
+def record_backlog(directory: Path) -> None:
     """An agent that recorded reports, began to send them, and heard nothing but that the first arrived."""
     state = StateDir.open(directory)
     backlog = Backlog(state.database, AgentIdentity(state.database, NODE))
@@ -30,7 +30,7 @@ def recorded(directory: Path) -> None:
     state.close()
 
 
-def replayed(directory: Path) -> StagedBacklog:
+def replay_backlog(directory: Path) -> StagedBacklog:
     """What a controller makes of the replay of that agent. Raises `BacklogViolation`."""
     state = StateDir.open(directory)
     try:
@@ -45,11 +45,11 @@ def replayed(directory: Path) -> StagedBacklog:
 
 
 def test_intact_backlog_is_accepted_and_tampering_is_detected(tmp_path: Path) -> None:
-    recorded(tmp_path)
-    assert len(replayed(tmp_path).reports) == REPORTS - 1
+    record_backlog(tmp_path)
+    assert len(replay_backlog(tmp_path).reports) == REPORTS - 1
     gone = REPORTS - 1
     with contextlib.closing(sqlite3.connect(tmp_path / "agent.db")) as database, database:
         database.execute("DELETE FROM report WHERE sequence = ?", (gone,))
     with pytest.raises(BacklogViolation, match=f"out of sequence: expected {gone},") as refused:
-        replayed(tmp_path)
+        replay_backlog(tmp_path)
     assert refused.value.reason == "SEQUENCE_BROKEN"

@@ -15,34 +15,34 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 
 @pytest.fixture
-def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
-    return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDirectory:
+    return ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
-async def greet(served: Controller, shown: Credentials) -> None:
-    agent = ScriptedAgent(served, shown=shown)
+async def greet(controller: Controller, shown: Credentials) -> None:
+    agent = ScriptedAgent(controller, shown=shown)
     assert (await agent.greet()).HasField("welcome")
     agent.call.cancel()
 
 
-async def history(served: Controller) -> list[Any]:
+async def history(controller: Controller) -> list[Any]:
     """What the node's events say of its certificates, newest first."""
     request = node_pb2.ListEventsRequest(node="n1", aspects=["trust_chain"])
-    return [event.record for event in (await served.stub.ListEvents(request)).events]
+    return [event.record for event in (await controller.stub.ListEvents(request)).events]
 
 
-async def test_chain_validation_and_each_rotation_create_node_events(served: Controller) -> None:
-    first, second = served.leaf(Kind.NODE, "n1"), served.leaf(Kind.NODE, "n1")
+async def test_chain_validation_and_each_rotation_create_node_events(controller: Controller) -> None:
+    first, second = controller.leaf(Kind.NODE, "n1"), controller.leaf(Kind.NODE, "n1")
     for shown in (first, first, second):
-        await greet(served, shown)
+        await greet(controller, shown)
 
-    rotated, validated = await history(served)
+    rotated, validated = await history(controller)
 
     assert validated.document["fingerprint"] == fingerprint(first.leaf)
     assert "rotated_from" not in validated.document
@@ -52,10 +52,10 @@ async def test_chain_validation_and_each_rotation_create_node_events(served: Con
     assert rotated.principal == "controller:global-control"
 
 
-async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Controller) -> None:
-    own = served.leaf(Kind.NODE, "n1")
-    await greet(served, own)
-    chain = served.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
+async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(controller: Controller) -> None:
+    own = controller.leaf(Kind.NODE, "n1")
+    await greet(controller, own)
+    chain = controller.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
 
     assert chain[0].valid_until_time.ToDatetime() == own.leaf.not_valid_after_utc.replace(tzinfo=None)
     assert len(chain) > 1

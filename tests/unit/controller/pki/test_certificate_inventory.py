@@ -25,7 +25,7 @@ from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import root_controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 DOMAIN = "edge-zone-a1"
 
@@ -86,7 +86,7 @@ async def test_expiring_certificate_raises_an_attention_item(certificate_tree: C
         DOMAIN, Principal.CONTROLLER, f"{DOMAIN}-control", at=issued, lifetime=timedelta(minutes=4, seconds=40)
     )
     held, _ = held_by(files)
-    async with root_served(tmp_path / "root") as root:
+    async with serve_root(tmp_path / "root") as root:
         signals = Signals()
         signals.provide(CertificateSignal, held.current)
         feed = AttentionFeed(root.replica, list, signals)

@@ -19,8 +19,8 @@ from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, write_ca, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
-from tests.support.builders.certificates import CertificateTree, authority_below
-from tests.support.fakes.federation_fixture import controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree, create_child_ca
+from tests.support.fakes.federation_fixture import child_controller, root_controller
 
 REGION = "region-a"
 PASSPHRASE = b"a long passphrase"
@@ -40,7 +40,7 @@ class Region:
         section = CaSection(str(self.directory), str(passphrase_file), machine_lifetime_h=12)
         self.store = KeyStore(directory)
         self.root = root_controller()
-        controller = controller_below(self.root, "region-a-control", REGION)
+        controller = child_controller(self.root, "region-a-control", REGION)
         self.state = controller.state
         authenticator = CertificateAuthenticator(self.held, self.state, lambda: self.now)
         self.issuer = Issuer(section, REGION, authenticator, self.store, lambda: self.now)
@@ -99,7 +99,7 @@ def test_ca_of_another_domain_is_rejected(region: Region) -> None:
 def test_new_ca_issues_for_machines_only_after_the_controller_certificate_switches(region: Region) -> None:
     old = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
     assert not region.issuer.has_ca_changed_since(old)
-    region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
+    region.keep(create_child_ca(region.tree.authorities["global"], REGION, region.now))
     assert region.issuer.has_ca_changed_since(old)
     assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     with pytest.raises(CaUnavailable, match="is not trusted according to the event log"):
@@ -116,7 +116,7 @@ def test_successor_ca_is_used_once_published(region: Region) -> None:
     region.issuer.check_published()
     region.state_authorities(old)
     region.issuer.check_published()
-    new = authority_below(region.tree.authorities["global"], REGION, region.now)
+    new = create_child_ca(region.tree.authorities["global"], REGION, region.now)
     region.keep(new)
     with pytest.raises(CaUnavailable, match="keeps its current certificate"):
         region.issuer.check_published()

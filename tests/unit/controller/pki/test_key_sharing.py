@@ -20,7 +20,7 @@ from controller.pki.signing import Ed25519Signer
 from souverix.v1 import signing_key_pb2
 from tests.support.fakes.federation_fixture import ROOT, sign_planned_genesis
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
 
 FEATURES = (peers.install, access.install, policies.install)
@@ -30,7 +30,7 @@ ROOT_KEY = Ed25519Signer.generate()
 @pytest.fixture
 async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
     """Three replicas on one log, with the same first key. Only the first one runs."""
-    tree = Tree(tmp_path)
+    tree = ControllerTree(tmp_path)
     tree.root = ROOT_KEY
     first = tree.add(ROOT)
     made = []

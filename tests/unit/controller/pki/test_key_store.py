@@ -19,7 +19,7 @@ from souverix.trust.files import write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from tests.support.builders.certificates import CertificateTree
-from tests.unit.controller.harness import config_of
+from tests.unit.controller.harness import build_controller_config
 
 REGION = "region-a"
 
@@ -84,7 +84,7 @@ def test_newer_certificate_takes_precedence(tmp_path: Path, certificate_tree: Ce
 
     first = issue(etc, 30)
     write_roots(etc, authority.certificates[-1:])
-    credentials = read_credentials(config_of("c", REGION, tmp_path, b"", tls=TlsSection(str(etc))))
+    credentials = read_credentials(build_controller_config("c", REGION, tmp_path, b"", tls=TlsSection(str(etc))))
     assert credentials is not None
     assert credentials.current.leaf == first
 

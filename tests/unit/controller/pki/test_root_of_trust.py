@@ -14,7 +14,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import sign_succession
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 
@@ -57,7 +57,7 @@ def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None
 
 
 async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root()
         zone = await federation.start_below(top, "zone-control", "zone")
         new = Ed25519Signer.generate()
@@ -78,7 +78,7 @@ async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_p
 
 
 async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root()
         await federation.rotate_root(top, Ed25519Signer.generate())
         named = top.state.keys.roots.genesis_hash
@@ -90,7 +90,7 @@ async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: 
 
 
 async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root()
         new = Ed25519Signer.generate()
         path = chain_file(tmp_path, await federation.rotate_root(top, new))

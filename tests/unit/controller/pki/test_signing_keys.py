@@ -10,12 +10,12 @@ from controller.pki.key_store import NEXT_SIGNING_KEY, KeyStore
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
 from souverix.trust.errors import KeyUnreadable
-from tests.support.fakes.federation_fixture import controller_below, root_controller
+from tests.support.fakes.federation_fixture import child_controller, root_controller
 
 
 def test_the_next_key_signs_only_after_its_grant_even_across_restarts(tmp_path: Path) -> None:
     root, next_key = root_controller(), Ed25519Signer.generate()
-    region = controller_below(root, "region-control", "region")
+    region = child_controller(root, "region-control", "region")
     KeyStore(tmp_path).initialize(region.signer, {NEXT_SIGNING_KEY: next_key.pem})
 
     def restart() -> SigningKeys:

@@ -44,18 +44,18 @@ class Follower:
             pass
 
 
-def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
+def column_contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
     return {columns.ids.get_id(row): columns.summary(row) for row in columns.rows()}
 
 
 def summarize_uncached(controller: MemoryController) -> dict[str, NodeSummary | None]:
-    """Returns the `contents` that result from comparing every node on its own."""
+    """Returns the `column_contents` that result from comparing every node on its own."""
     state, columns = controller.state, NodeColumns()
     analyzer = DriftAnalyzer(state, controller.now_ms)
     for _, subject in state.iter_subjects_in_all_domains("nodes"):
         if located_node := find_node(state, subject):
             columns.put(subject.partition("/")[2], summarize_node(state, analyzer, located_node))
-    return contents(columns)
+    return column_contents(columns)
 
 
 def check_totals(columns: NodeColumns) -> None:
@@ -63,7 +63,7 @@ def check_totals(columns: NodeColumns) -> None:
     for domains in (*((d,) for d in DOMAINS), DOMAINS):
         codes = [columns.values["domain"].existing_code(domain) for domain in domains]
         sums = columns.totals.aggregate([code for code in codes if code])
-        held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
+        held = [s for s in column_contents(columns).values() if s is not None and s.domain in domains]
         assert sums.nodes == len(held)
         connected = [summary for summary in held if summary.mode in (Mode.LIVE, Mode.DELAYED)]
         for name, status in REPORTED_STATUSES.items():

@@ -44,7 +44,7 @@ TAGS = ("lab", "gateway", "west")
 REGIONS = ("", "north", "south east")
 
 
-def tree() -> MemoryController:
+def controller_with_domains() -> MemoryController:
     """A controller that serves all of `DOMAINS`."""
     root = root_controller()
     root.declare("region-a", ROOT)
@@ -58,7 +58,7 @@ class RandomFleet:
 
     def __init__(self, seed: int, nodes: int, domains: tuple[str, ...] = DOMAINS) -> None:
         self.chance = Random(seed)
-        self.controller = tree()
+        self.controller = controller_with_domains()
         self.nodes = nodes
         self._domains = domains
         self.homes: dict[str, str] = {}
@@ -232,7 +232,7 @@ class RandomFleet:
         self.controller.submit(decide)
 
 
-class CutOff(Freshness):
+class PartitionedFreshness(Freshness):
     """Freshness at a controller that cannot reach the controllers of some domains."""
 
     def __init__(self, state: FederationState, now_ms: int, unknown: dict[str, int]) -> None:
@@ -247,7 +247,7 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
     """Returns all existing nodes as `GetNode` shows them. `unknown` names domains whose controllers cannot be
     reached.
     """
-    freshness = CutOff(state, now_ms, unknown)
+    freshness = PartitionedFreshness(state, now_ms, unknown)
     analyzer = DriftAnalyzer(state, now_ms)
     found = {}
     for subject in sorted(state.domains_of_subject):

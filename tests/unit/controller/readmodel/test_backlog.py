@@ -14,13 +14,13 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tools.lab.waiting import until
 
 
 async def test_backlog_gets_more_time_until_it_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_columns, "BACKLOG_NODES", 64)
-    follower = Follower(tree())
+    follower = Follower(controller_with_domains())
 
     async def count_pauses(node_count: int) -> tuple[int, int]:
         def write_nodes(proposal: Proposal) -> None:

@@ -15,7 +15,7 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from tests.support.examples import examples
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import DOMAINS, tree
+from tests.unit.controller.readmodel.fleets import DOMAINS, controller_with_domains
 
 
 def list_chunks(inventories: Iterable[Write]) -> set[tuple[str, str]]:
@@ -26,7 +26,7 @@ def list_chunks(inventories: Iterable[Write]) -> set[tuple[str, str]]:
 @examples(percent=25)
 @given(seed=st.integers(0, 100_000))
 def test_groups_cover_every_inventory_even_if_the_read_model_is_behind(seed: int) -> None:
-    chance, follower = random.Random(seed), Follower(tree())
+    chance, follower = random.Random(seed), Follower(controller_with_domains())
     state, domains = follower.state, DOMAINS[:2]
 
     def change(proposal: Proposal) -> None:

@@ -21,7 +21,7 @@ from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.row_blocks import decode_block
 from souverix.internal.v1 import snapshot_pb2
 from tests.support.examples import examples
-from tests.unit.controller.readmodel.column_checks import contents
+from tests.unit.controller.readmodel.column_checks import column_contents
 
 PAGE_ROWS = 16
 TYPES = get_type_hints(NodeSummary)
@@ -35,7 +35,7 @@ def small_sizes() -> Iterator[None]:
         yield
 
 
-class Checkpointed:
+class CheckpointedColumns:
     """Columns whose checkpoint is kept in a dictionary."""
 
     def __init__(self, nodes: int = 0) -> None:
@@ -72,7 +72,7 @@ def count_rows(parts: dict[str, bytes]) -> int:
 @examples(percent=20)
 @given(st.fixed_dictionaries({name: st.from_type(TYPES[name]) for name in INTERNED_COLUMNS}))
 def test_every_column_keeps_its_value_and_type(interned: dict[str, Any]) -> None:
-    table, rows = Checkpointed(nodes=1), np.arange(2)
+    table, rows = CheckpointedColumns(nodes=1), np.arange(2)
     summary = NodeSummary._make(range(len(TYPES)))._replace(**interned)
     table.columns.put("an-id-of-more-than-16-bytes", summary, RowInputs(DomainInputs(b"p"), b"i"))
     table.save()
@@ -82,7 +82,7 @@ def test_every_column_keeps_its_value_and_type(interned: dict[str, Any]) -> None
 @examples(percent=15)
 @given(seed=st.integers(0, 100_000))
 def test_every_batch_leaves_all_rows_and_pending_nodes(seed: int) -> None:
-    table, chance = Checkpointed(nodes=40), Random(seed)
+    table, chance = CheckpointedColumns(nodes=40), Random(seed)
     for step in range(25):
         for number in chance.sample(range(40 + step), chance.choice([0, 1, 2, 3, 20])):
             node = f"n{number}"
@@ -96,7 +96,7 @@ def test_every_batch_leaves_all_rows_and_pending_nodes(seed: int) -> None:
         table.save()
 
         columns, pending, _ = table.load()
-        assert contents(columns) == contents(table.columns)
+        assert column_contents(columns) == column_contents(table.columns)
         assert np.array_equal(columns.column("stale"), table.columns.column("stale"))
         assert pending.items() >= table.pending.items()
         if chance.random() < 0.3:
@@ -105,7 +105,7 @@ def test_every_batch_leaves_all_rows_and_pending_nodes(seed: int) -> None:
 
 def test_writes_follow_the_changes_and_the_size_follows_the_fleet() -> None:
     nodes, chance = 10 * PAGE_ROWS, Random(1)
-    table, written_rows = Checkpointed(nodes), []
+    table, written_rows = CheckpointedColumns(nodes), []
     for step in range(120):
         for number in chance.sample(range(nodes), 4):
             table.columns.put(f"n{number}", NodeSummary("d", region=f"{step}-{number}"))
@@ -119,17 +119,17 @@ def test_writes_follow_the_changes_and_the_size_follows_the_fleet() -> None:
 
 
 def test_new_comparisons_are_spread_over_batches_without_delaying_other_changes() -> None:
-    table, rows = Checkpointed(10 * PAGE_ROWS), np.arange(10 * PAGE_ROWS)
+    table, rows = CheckpointedColumns(10 * PAGE_ROWS), np.arange(10 * PAGE_ROWS)
     table.columns.put(f"n{rows[-1]}", NodeSummary("moved"))
     codes = np.zeros(len(rows), np.int32)
     table.columns.put_comparisons(rows, np.zeros_like(rows), [DriftComparison(rules=1)], codes)
 
     assert [count_rows(table.save()) for _ in range(6)] == [33, 32, 32, 32, 32, 0]
-    assert contents(table.load().columns) == contents(table.columns)
+    assert column_contents(table.load().columns) == column_contents(table.columns)
 
 
 def test_a_long_backlog_is_not_rewritten_by_every_batch() -> None:
-    table = Checkpointed()
+    table = CheckpointedColumns()
     table.pending |= {f"n{number}": FULL_READ for number in range(100)}
     table.writer.record_modified(table.pending)
     table.save()
@@ -143,11 +143,11 @@ def test_a_long_backlog_is_not_rewritten_by_every_batch() -> None:
 
 
 def test_narrow_columns_hold_any_number_of_values() -> None:
-    table, names = Checkpointed(), [f"n{number}" for number in range(300)]
+    table, names = CheckpointedColumns(), [f"n{number}" for number in range(300)]
     for name in names:
         table.columns.put(name, NodeSummary("d", zone=name))
     table.columns.put_fields(np.arange(len(names)), [{"relay": name} for name in names])
     table.save()
 
     expected = {name: NodeSummary("d", zone=name, relay=name) for name in names}
-    assert contents(table.columns) == contents(table.load().columns) == expected
+    assert column_contents(table.columns) == column_contents(table.load().columns) == expected

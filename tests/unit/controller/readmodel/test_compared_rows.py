@@ -16,8 +16,8 @@ from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
 from tests.support.examples import examples
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents, summarize_uncached
-from tests.unit.controller.readmodel.fleets import DOMAINS, tree
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents, summarize_uncached
+from tests.unit.controller.readmodel.fleets import DOMAINS, controller_with_domains
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 
 
@@ -31,7 +31,7 @@ def test_shared_comparisons_match_comparing_each_node(seed: int) -> None:
             fleet.step()
         follower.follow()
         follower.settle()
-        assert contents(follower.live.columns) == summarize_uncached(fleet.controller)
+        assert column_contents(follower.live.columns) == summarize_uncached(fleet.controller)
     check_totals(follower.live.columns)
 
 
@@ -42,7 +42,7 @@ def test_policy_edit_reads_one_of_the_equivalent_nodes_of_all_domains() -> None:
             proposal.write(domain, node, EXISTENCE, EXISTENCE.message(exists=True), principal="a")
             proposal.write(domain, node, PLACEMENT, placement, principal="a")
 
-    controller = tree()
+    controller = controller_with_domains()
     controller.submit(add_nodes)
     enforce_supply_policy(controller)
     follower = Follower(controller)
@@ -55,4 +55,4 @@ def test_policy_edit_reads_one_of_the_equivalent_nodes_of_all_domains() -> None:
         follower.settle()
 
     assert read.call_count == 1
-    assert contents(follower.live.columns) == summarize_uncached(controller)
+    assert column_contents(follower.live.columns) == summarize_uncached(controller)

@@ -20,8 +20,8 @@ from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, policy_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
-from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents
+from tests.unit.controller.readmodel.fleets import controller_with_domains
 
 NODES = ("nodes/a", "nodes/b", "nodes/c")
 MINUTE_MS = 60_000
@@ -31,7 +31,7 @@ class Fleet:
     """Three equivalent nodes under a policy with a numeric limit and a date limit."""
 
     def __init__(self) -> None:
-        self._root = tree()
+        self._root = controller_with_domains()
         self._start_ms = self._root.now_ms
         self._follower = Follower(self._root)
         self.limit(3)
@@ -85,7 +85,7 @@ class Fleet:
         state, columns = self._root.state, self._follower.live.columns
         analyzer = DriftAnalyzer(state, self._root.now_ms)
         nodes = filter(None, (find_node(state, node) for node in NODES))
-        assert contents(columns) == {node.node_id: summarize_node(state, analyzer, node) for node in nodes}
+        assert column_contents(columns) == {node.node_id: summarize_node(state, analyzer, node) for node in nodes}
         check_totals(columns)
         return read.call_count
 

@@ -20,11 +20,11 @@ from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import assignment_pb2
 from tests.support.examples import examples
 from tests.unit.controller.fleet.twin import drift_steps
-from tests.unit.controller.readmodel.column_checks import check_totals, contents
+from tests.unit.controller.readmodel.column_checks import check_totals, column_contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
 
 
-class Followed:
+class ColumnsHarness:
     """A random fleet, its commits published, and columns that follow them."""
 
     def __init__(self, seed: int, nodes: int = 12) -> None:
@@ -48,7 +48,7 @@ class Followed:
 @examples(percent=40)
 @given(seed=st.integers(0, 10_000), begun_after=st.integers(0, 60), pauses=st.integers(1, 30))
 def test_live_columns_match_a_rebuild_from_the_log(seed: int, begun_after: int, pauses: int) -> None:
-    followed = Followed(seed)
+    followed = ColumnsHarness(seed)
     for number in range(120):
         if number == begun_after:
             followed.live.start()
@@ -61,7 +61,7 @@ def test_live_columns_match_a_rebuild_from_the_log(seed: int, begun_after: int, 
     rebuilt.start()
     while rebuilt.refresh_slice(1000):
         pass
-    assert contents(followed.live.columns) == contents(rebuilt.columns)
+    assert column_contents(followed.live.columns) == column_contents(rebuilt.columns)
     assert followed.live.freshness().pending == 0
     check_totals(followed.live.columns)
 
@@ -69,7 +69,7 @@ def test_live_columns_match_a_rebuild_from_the_log(seed: int, begun_after: int, 
 @examples(percent=10)
 @given(seed=st.integers(0, 10_000))
 def test_refreshed_rows_match_a_full_read_and_are_not_read_again(seed: int) -> None:
-    followed = Followed(seed)
+    followed = ColumnsHarness(seed)
     live = followed.live
     live.start()
     followed.settle()
@@ -80,36 +80,36 @@ def test_refreshed_rows_match_a_full_read_and_are_not_read_again(seed: int) -> N
         live.refresh_rows(subjects)
         with live.listen(lambda rows, _: refreshed_rows.extend(rows)):
             live.refresh_rows(subjects)
-        before = contents(live.columns)
+        before = column_contents(live.columns)
         for subject in subjects:
             live.read_now(subject)
 
-        assert contents(live.columns) == before
+        assert column_contents(live.columns) == before
         assert not refreshed_rows
 
 
 def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
-    followed = Followed(seed=3, nodes=20)
+    followed = ColumnsHarness(seed=3, nodes=20)
     followed.live.start()
     for _ in range(200):
         followed.step()
     followed.settle()
     told: list[AppliedCommit] = []
     with followed.changes.listen(told.append, include_computed=True):
-        before = contents(followed.live.columns)
+        before = column_contents(followed.live.columns)
         followed.fleet.change_policy()
         applied = followed.fleet.controller.last_applied
         assert applied is not None
         followed.changes.publish(applied)
         followed.settle()
 
-    after = contents(followed.live.columns)
+    after = column_contents(followed.live.columns)
     changed = {f"nodes/{node_id}" for node_id in after if after[node_id] != before[node_id]}
     assert {key.subject for each in told for key in each.keys if each is not applied} == changed
 
 
 def test_only_normal_step_progress_skips_rereading_the_node() -> None:
-    followed = Followed(seed=1, nodes=1)
+    followed = ColumnsHarness(seed=1, nodes=1)
     controller, subject = followed.fleet.controller, "nodes/n000"
     while subject not in followed.fleet.homes:
         followed.step()
@@ -132,7 +132,7 @@ def test_only_normal_step_progress_skips_rereading_the_node() -> None:
             rebuilt = LiveColumns(controller.state, Changes(), lambda: controller.now_ms)
             rebuilt.start()
             rebuilt.refresh_slice(1000)
-            assert contents(followed.live.columns) == contents(rebuilt.columns)
+            assert column_contents(followed.live.columns) == column_contents(rebuilt.columns)
     assert read == ["UPDATING", "STUCK", "SOAKING", "FAILED"]
 
 
@@ -140,26 +140,26 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
     tree = drift_steps.tree_with_node()
     drift_steps.add_node(tree, "nodes/n2")
     for subject in ("nodes/n1", "nodes/n2"):
-        drift_steps.report(tree, subject=subject, reported_version="1.0")
+        drift_steps.write_report(tree, subject=subject, reported_version="1.0")
     drift_steps.put_policy(tree, "global", target_version="2.0", strategy={})
     (policy,) = get_policies_on_path(tree.state, "global")
-    drift_steps.put(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision}))
+    drift_steps.write_record(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={policy.name: policy.revision}))
 
     live = LiveColumns(tree.state, Changes(), lambda: tree.now_ms)
     live.start()
     live.refresh_slice(1000)
 
-    rows = contents(live.columns).items()
+    rows = column_contents(live.columns).items()
     assert {name: row.drift_unassigned for name, row in rows if row} == {"n1": 0, "n2": 1}
 
 
 def test_expired_waiver_no_longer_applies() -> None:
-    followed = Followed(seed=5, nodes=6)
+    followed = ColumnsHarness(seed=5, nodes=6)
     followed.live.start()
     while True:
         followed.step()
         followed.settle()
-        waived = [s for s in contents(followed.live.columns).values() if s and s.drift_waived]
+        waived = [s for s in column_contents(followed.live.columns).values() if s and s.drift_waived]
         if waived:
             break
     controller = followed.fleet.controller
@@ -167,7 +167,7 @@ def test_expired_waiver_no_longer_applies() -> None:
     followed.settle()
 
     analyzer = DriftAnalyzer(controller.state, controller.now_ms)
-    for node_id, summary in contents(followed.live.columns).items():
+    for node_id, summary in column_contents(followed.live.columns).items():
         at = find_node(controller.state, f"nodes/{node_id}")
         assert at is not None
         assert summary is not None
@@ -175,7 +175,7 @@ def test_expired_waiver_no_longer_applies() -> None:
 
 
 def test_date_that_exceeds_its_limit_is_detected_without_a_report() -> None:
-    followed = Followed(seed=7)
+    followed = ColumnsHarness(seed=7)
     controller = followed.fleet.controller
     followed.live.start()
     for _ in range(150):
@@ -185,7 +185,7 @@ def test_date_that_exceeds_its_limit_is_detected_without_a_report() -> None:
         controller.now_ms += 100_000
         followed.settle()
         analyzer = DriftAnalyzer(controller.state, controller.now_ms)
-        for node_id, summary in contents(followed.live.columns).items():
+        for node_id, summary in column_contents(followed.live.columns).items():
             at = find_node(controller.state, f"nodes/{node_id}")
             assert at is not None
             assert summary is not None
@@ -203,7 +203,7 @@ def test_a_million_rows_fit_the_memory_budget() -> None:
 
 @pytest.mark.parametrize("staleness", [READ, COMPARE])
 def test_constant_changes_do_not_starve_a_stale_row(staleness: int) -> None:
-    followed = Followed(seed=3, nodes=20)
+    followed = ColumnsHarness(seed=3, nodes=20)
     live = followed.live
     live.start()
     for _ in range(200):
@@ -223,7 +223,7 @@ def test_constant_changes_do_not_starve_a_stale_row(staleness: int) -> None:
 @examples(percent=20)
 @given(seed=st.integers(0, 10_000), limit=st.integers(1, 4))
 def test_small_slices_stop_only_when_all_rows_are_current(seed: int, limit: int) -> None:
-    followed = Followed(seed)
+    followed = ColumnsHarness(seed)
     live = followed.live
     live.start()
     for _ in range(6):
@@ -232,7 +232,7 @@ def test_small_slices_stop_only_when_all_rows_are_current(seed: int, limit: int)
         live.columns.mark_expired(followed.fleet.controller.now_ms)
         assert not all(live.refresh_slice(limit) for _ in range(100))
         assert live.freshness().pending == 0
-        rows = contents(live.columns)
+        rows = column_contents(live.columns)
         live.columns.mark_stale(live.columns.column("present"), READ)
         followed.settle()
-        assert contents(live.columns) == rows
+        assert column_contents(live.columns) == rows

@@ -19,8 +19,8 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.examples import examples
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
-from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents
+from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 
@@ -38,7 +38,7 @@ def test_rows_always_match_a_full_node_read(seed: int, pauses: int) -> None:
         analyzer = DriftAnalyzer(fleet.state, fleet.controller.now_ms)
         nodes = filter(None, (find_node(fleet.state, subject) for subject in fleet.homes))
         whole = {node.node_id: summarize_node(fleet.state, analyzer, node) for node in nodes}
-        assert contents(follower.live.columns) == whole
+        assert column_contents(follower.live.columns) == whole
     check_totals(follower.live.columns)
 
 
@@ -66,7 +66,7 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
 def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     aspect: Aspect, body: Any, change: NodeChange, reads: int
 ) -> None:
-    root = tree()
+    root = controller_with_domains()
     follower = Follower(root)
 
     def write(aspect: Aspect, body: Any) -> None:

@@ -28,7 +28,7 @@ from tests.support.builders.components import app
 from tests.support.examples import examples
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, tree
+from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, controller_with_domains
 
 
 class AssignedFleet(RandomFleet):
@@ -101,7 +101,7 @@ def test_sample_is_bounded_while_nodes_await_a_full_read(monkeypatch: pytest.Mon
         return len([*sample_policy_nodes(policy, {domain}, follower.state, follower.live)])
 
     monkeypatch.setattr(node_samples, "MAX_UNINDEXED_NODES", 10)
-    controller = tree()
+    controller = controller_with_domains()
     put_policy(controller)
     follower = Follower(controller)
     for _ in ("initial load", "backlog"):

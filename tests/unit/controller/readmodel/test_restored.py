@@ -39,14 +39,14 @@ from tests.support.builders.components import app
 from tests.support.examples import examples
 from tests.support.fakes import federation_store
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.readmodel.column_checks import check_totals, contents, summarize_uncached
+from tests.unit.controller.readmodel.column_checks import check_totals, column_contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
-from tests.unit.controller.readmodel.store.opened import offer
+from tests.unit.controller.readmodel.store.opened import snapshot_source
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 
 
-class Life:
+class ReplicaInstance:
     """One life of a replica's state, store and columns, on the log of a random fleet."""
 
     def __init__(self, path: Path, controller: MemoryController) -> None:
@@ -143,7 +143,7 @@ def test_restored_columns_match_a_rebuild_from_the_log(
 
 async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
     for _ in range(3):
-        life = Life(path, fleet.controller)
+        life = ReplicaInstance(path, fleet.controller)
         await life.begin()
         for _ in range(chance.randrange(60)):
             fleet.step()
@@ -155,13 +155,13 @@ async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
         path = await (life.break_off() if chance.random() < 0.7 else life.end())
         for _ in range(chance.randrange(20)):
             fleet.step()
-    last = Life(path, fleet.controller)
+    last = ReplicaInstance(path, fleet.controller)
     await last.begin()
     last.settle()
     await last.store.close()
     rebuilt = made_anew(fleet.controller)
-    assert contents(last.live.columns) == contents(rebuilt.columns)
-    assert contents(last.live.columns) == summarize_uncached(fleet.controller)
+    assert column_contents(last.live.columns) == column_contents(rebuilt.columns)
+    assert column_contents(last.live.columns) == summarize_uncached(fleet.controller)
     assert last.live.freshness().pending == 0
     check_totals(last.live.columns)
 
@@ -183,7 +183,7 @@ async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> 
         damaged[chance.randrange(PAGE_BYTES, len(data))] ^= 1 << chance.randrange(8)
         return bytes(damaged)
 
-    running = Life(paths[0], fleet.controller)
+    running = ReplicaInstance(paths[0], fleet.controller)
     await running.begin()
     for path in (paths[1], *paths):
         for _ in range(chance.randrange(50)):
@@ -194,17 +194,19 @@ async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> 
             if chance.random() < 0.1:
                 await running.write()
         stored_offset = running.store.durable_to
-        starting = Life(path, fleet.controller)
-        starting.store.snapshots.set_source(offer(running.store, flip_bit, bytes))
+        starting = ReplicaInstance(path, fleet.controller)
+        starting.store.snapshots.set_source(snapshot_source(running.store, flip_bit, bytes))
         await starting.begin()
         assert starting.store.durable_to >= stored_offset
         await running.end()
         running = starting
     running.settle()
-    assert federation_store.contents(running.state) == federation_store.contents(fleet.controller.replayed())
+    assert federation_store.state_contents(running.state) == federation_store.state_contents(
+        fleet.controller.replayed()
+    )
     await running.end()
     expected_columns = made_anew(fleet.controller).columns
-    assert contents(running.live.columns) == contents(expected_columns)
+    assert column_contents(running.live.columns) == column_contents(expected_columns)
 
 
 @pytest.fixture
@@ -220,9 +222,9 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "store.sqlite"
 
 
-async def stored(path: Path, fleet: RandomFleet) -> None:
+async def create_store(path: Path, fleet: RandomFleet) -> None:
     """Leaves a store with the rows of all nodes."""
-    life = Life(path, fleet.controller)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     life.settle()
     await life.store.close()
@@ -230,29 +232,29 @@ async def stored(path: Path, fleet: RandomFleet) -> None:
 
 async def test_startup_does_not_reread_stored_nodes(path: Path, fleet: RandomFleet) -> None:
     enforce_supply_policy(fleet.controller)
-    await stored(path, fleet)
-    life = Life(path, fleet.controller)
+    await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     assert life.live.freshness().pending == 0
-    assert len(contents(life.live.columns)) > 15
+    assert len(column_contents(life.live.columns)) > 15
     await life.store.close()
 
 
 async def test_policy_added_while_stopped_triggers_a_new_comparison(path: Path, fleet: RandomFleet) -> None:
-    await stored(path, fleet)
+    await create_store(path, fleet)
     spec = policy_pb2.PolicySpec(version="v9", components=app("9.9.9"), enforced=True)
     fleet.controller.submit(lambda p: write_policy(p, ROOT, "base", spec, principal="user:a"))
-    life = Life(path, fleet.controller)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     assert life.live.freshness().pending > 15
     life.settle()
     await life.store.close()
-    assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)
 
 
 async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, fleet: RandomFleet) -> None:
-    await stored(path, fleet)
-    life = Life(path, fleet.controller)
+    await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     capped = facts_pb2.Admission(
         controller=fleet.controller.name,
         incarnation="1",
@@ -270,7 +272,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(path: Path, f
     assert set(columns.column("stale")[in_domain].tolist()) == {READ}
     life.settle()
     rebuilt = made_anew_with(fleet.controller, capped)
-    assert contents(columns) == contents(rebuilt.columns)
+    assert column_contents(columns) == column_contents(rebuilt.columns)
     await life.store.close()
 
 
@@ -287,15 +289,15 @@ def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) ->
 async def test_rows_in_another_format_are_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await stored(path, fleet)
+    await create_store(path, fleet)
     monkeypatch.setattr(column_checkpoint, "FORMAT_ID", "another")
-    life = Life(path, fleet.controller)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     assert len(life.live.columns) == 0
     assert life.live.freshness().pending == 30
     life.settle()
     await life.store.close()
-    assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)
 
 
 async def test_rows_computed_differently_by_another_release_are_reread(
@@ -307,18 +309,18 @@ async def test_rows_computed_differently_by_another_release_are_reread(
 
     with monkeypatch.context() as patched:
         patched.setattr(column_checkpoint, "encode_block", encode_otherwise)
-        await stored(path, fleet)
-    life = Life(path, fleet.controller)
+        await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     assert "cached node summaries are outdated; recomputing them" in caplog.messages
     assert life.live.freshness().pending > 0
     life.settle()
     await life.store.close()
-    assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)
 
 
 def waivers_end_ms(controller: MemoryController) -> list[int]:
-    rows = contents(made_anew(controller).columns).values()
+    rows = column_contents(made_anew(controller).columns).values()
     return [row.valid_until_ms for row in rows if row and row.valid_until_ms < sys.maxsize]
 
 
@@ -327,25 +329,25 @@ async def test_waiver_that_expired_while_stopped_is_not_a_row_mismatch(
 ) -> None:
     while not (ends_ms := waivers_end_ms(fleet.controller)):
         fleet.step()
-    await stored(path, fleet)
+    await create_store(path, fleet)
     fleet.controller.now_ms = max(ends_ms)
-    life = Life(path, fleet.controller)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     assert "cached node summaries are outdated; recomputing them" not in caplog.messages
     life.settle()
     await life.store.close()
-    assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)
 
 
 async def test_unreadable_row_is_rebuilt(path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(column_checkpoint, "encode_block", lambda *_: b"\xff\xff")
-        await stored(path, fleet)
-    life = Life(path, fleet.controller)
+        await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     life.settle()
     await life.store.close()
-    assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)
 
 
 @pytest.mark.parametrize(
@@ -359,8 +361,8 @@ async def test_unreadable_row_is_rebuilt(path: Path, fleet: RandomFleet, monkeyp
 async def test_damaged_checkpoint_fails_the_restore_and_the_scrub(
     path: Path, fleet: RandomFleet, statement: str
 ) -> None:
-    await stored(path, fleet)
-    life = Life(path, fleet.controller)
+    await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     await life.store.open(b"n" * 16, life.hash_before)
     with closing(sqlite3.connect(path)) as connection, connection:
         assert connection.execute(statement).rowcount
@@ -374,12 +376,12 @@ async def test_damaged_checkpoint_fails_the_restore_and_the_scrub(
 
 async def test_node_that_failed_to_load_is_read_after_a_restart(path: Path, fleet: RandomFleet) -> None:
     with patch.object(live_columns, "find_node", side_effect=RuntimeError):
-        await stored(path, fleet)
-    life = Life(path, fleet.controller)
+        await create_store(path, fleet)
+    life = ReplicaInstance(path, fleet.controller)
     await life.begin()
     life.settle()
     await life.end()
-    assert contents(life.live.columns) == summarize_uncached(fleet.controller)
+    assert column_contents(life.live.columns) == summarize_uncached(fleet.controller)
 
 
 def test_unreadable_node_does_not_affect_its_batch(fleet: RandomFleet) -> None:
@@ -396,26 +398,26 @@ def test_unreadable_node_does_not_affect_its_batch(fleet: RandomFleet) -> None:
     with patch.object(live_columns, "find_node", find_or_fail):
         assert not live.refresh_slice(10_000)
     assert expected
-    assert contents(live.columns) == expected
+    assert column_contents(live.columns) == expected
 
 
 async def test_revocation_just_before_shutdown_applies_after_restart(tmp_path: Path) -> None:
     fleet = RandomFleet(seed=7, nodes=10)
     for _ in range(50):
         fleet.step()
-    life = Life(tmp_path / "store.sqlite", fleet.controller)
+    life = ReplicaInstance(tmp_path / "store.sqlite", fleet.controller)
     await life.begin()
     life.settle()
     await life.write()
-    before = contents(life.live.columns)
+    before = column_contents(life.live.columns)
     node, domain = next((node, row.domain) for node, row in before.items() if row)
     key, spec = build_node_revocation(fleet.state, domain, f"nodes/{node}", "lost", fleet.controller.now_ms)
     fleet.controller.submit(lambda p: p.write(*key, spec, principal="user:a"))
     life.follow()
-    life = Life(await life.end(), fleet.controller)
+    life = ReplicaInstance(await life.end(), fleet.controller)
     # Among many nodes, the probes would miss this one.
     with patch.object(LiveColumns, "_spot_check"):
         await life.begin()
     life.settle()
     await life.end()
-    assert before != contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
+    assert before != column_contents(life.live.columns) == column_contents(made_anew(fleet.controller).columns)

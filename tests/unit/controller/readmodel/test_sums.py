@@ -12,7 +12,7 @@ from controller.readmodel.domain_summaries import ScopeSums, cluster_state
 from controller.readmodel.live_columns import LiveColumns
 from souverix.v1 import drift_pb2
 from tests.support.examples import seeds
-from tests.unit.controller.readmodel.fleets import DOMAINS, CutOff, RandomFleet, twins
+from tests.unit.controller.readmodel.fleets import DOMAINS, PartitionedFreshness, RandomFleet, twins
 
 
 @seeds(2, thorough=6)
@@ -27,7 +27,7 @@ def test_totals_match_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
     live.start()
     while live.refresh_slice(1000):
         pass
-    freshness = CutOff(fleet.state, now_ms, unknown)
+    freshness = PartitionedFreshness(fleet.state, now_ms, unknown)
     everyone = twins(fleet.state, now_ms, unknown)
 
     for domains in ([DOMAINS[0]], list(DOMAINS[1:]), list(DOMAINS), ["edge-a2"]):
@@ -71,7 +71,7 @@ def test_domain_release_shows_the_most_reported_and_the_desired_version() -> Non
     live.start()
     while live.refresh_slice(1000):
         pass
-    found = ScopeSums(live.columns, DOMAINS, CutOff(fleet.state, now_ms, {}))
+    found = ScopeSums(live.columns, DOMAINS, PartitionedFreshness(fleet.state, now_ms, {}))
     along = get_policies_on_path(fleet.state, "region-a")
 
     state = cluster_state(found, along)

@@ -30,7 +30,7 @@ def node(chance: random.Random, domain: int) -> NodeSummary:
     )
 
 
-def shown(sums: NodeSums) -> Any:
+def comparable_totals(sums: NodeSums) -> Any:
     return sums.nodes, sums.counts_by("mode"), {n: sums.distributions[n] for n in DISTRIBUTIONS}
 
 
@@ -59,7 +59,7 @@ def test_group_equals_the_sum_of_its_domains_after_every_change(seed: int) -> No
             held.append((domain, node(chance, domain)))
             totals.count(*held[-1], 1)
         group = chance.choice(GROUPS)
-        assert shown(totals.aggregate(group)) == added_up(totals, group)
+        assert comparable_totals(totals.aggregate(group)) == added_up(totals, group)
 
 
 def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: random.Random) -> None:

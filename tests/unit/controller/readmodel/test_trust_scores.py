@@ -20,23 +20,23 @@ from souverix.formatting import enum_field_name
 from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import node_pb2, observation_pb2, revocation_pb2, supply_chain_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import controller_below
+from tests.support.fakes.federation_fixture import child_controller
 from tests.unit.controller.auth.secured_calls import Region
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import CutOff
+from tests.unit.controller.readmodel.fleets import PartitionedFreshness
 from tools.lab.swtpm import Manufacturer
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 HOUR_MS = 3_600_000
 
 
-class Scene:
+class TrustHarness:
     """A node against which nothing speaks, as its region knows it."""
 
     def __init__(self, tree: CertificateTree) -> None:
         region = Region(tree)
         self.region = region.controller
-        self.zone = controller_below(self.region, f"{ZONE}-control", ZONE)
+        self.zone = child_controller(self.region, f"{ZONE}-control", ZONE)
         self.authority = tree.authorities[ZONE].certificate
         region.state_authority(ZONE, self.authority)
         self.follower, self.now_ms = Follower(self.region), self.region.now_ms
@@ -74,7 +74,7 @@ class Scene:
         self.follower.settle()
         state, now_ms = self.follower.state, self.now_ms + hours * HOUR_MS
         cut = {ZONE: self.now_ms} if is_cut else {}
-        trust = build_full_node(state, "nodes/n1", CutOff(state, now_ms, cut)).trust
+        trust = build_full_node(state, "nodes/n1", PartitionedFreshness(state, now_ms, cut)).trust
         snapshot = Snapshot(self.follower.live.columns, now_ms, cut)
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
@@ -84,8 +84,8 @@ class Scene:
 
 
 @pytest.fixture
-def scene(certificate_tree: CertificateTree) -> Scene:
-    return Scene(certificate_tree)
+def scene(certificate_tree: CertificateTree) -> TrustHarness:
+    return TrustHarness(certificate_tree)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def scene(certificate_tree: CertificateTree) -> Scene:
     ],
 )
 def test_one_concern_outweighs_all_positive_evidence(
-    scene: Scene, aspect: Any, fields: dict[str, Any], score: float, reason: str
+    scene: TrustHarness, aspect: Any, fields: dict[str, Any], score: float, reason: str
 ) -> None:
     scene.write(aspect, **fields)
     assert scene.trust() == (score, [reason])
@@ -127,7 +127,7 @@ def test_one_concern_outweighs_all_positive_evidence(
         {"identity": {"principal": "node:n1", "issued_before": {"seconds": 200}}},
     ],
 )
-def test_revocation_applies_until_the_node_has_a_new_certificate(scene: Scene, kind: dict[str, Any]) -> None:
+def test_revocation_applies_until_the_node_has_a_new_certificate(scene: TrustHarness, kind: dict[str, Any]) -> None:
     scene.revoke(REGION, **kind)
     assert scene.trust() == (1, []), "only the issuer's domain can revoke"
     scene.revoke(ZONE, **kind)
@@ -136,14 +136,14 @@ def test_revocation_applies_until_the_node_has_a_new_certificate(scene: Scene, k
     assert scene.trust() == (1, [])
 
 
-def test_withdrawn_ca_lowers_the_score_of_its_nodes(scene: Scene) -> None:
+def test_withdrawn_ca_lowers_the_score_of_its_nodes(scene: TrustHarness) -> None:
     aspect = aspects.CERTIFICATE_AUTHORITY
     fact = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
     scene.region.submit(lambda p: p.write(ZONE, f"domains/{ZONE}", aspect, fact, principal="user:a"))
     assert scene.trust() == (0, ["AUTHORITY_REVOKED"])
 
 
-def test_evidence_ages(scene: Scene) -> None:
+def test_evidence_ages(scene: TrustHarness) -> None:
     assert scene.trust(2) == (1, [])
     assert scene.trust(3) == (0.75, ["ATTESTATION_OLD"])
     assert scene.trust(25) == (0.25, ["ATTESTATION_INVALID"])
@@ -168,16 +168,16 @@ def test_the_documentation_has_the_same_table() -> None:
     assert "\n".join(f"| `{d.name}` | {d.limit:g} | {d.text} |" for d in TrustConcern) in page
 
 
-def test_a_revoked_node_has_no_known_good_state(scene: Scene) -> None:
+def test_a_revoked_node_has_no_known_good_state(scene: TrustHarness) -> None:
     scene.write(aspects.ACTUAL_STATE, runtime={"health": "RUNTIME_HEALTH_OK"})
     state = scene.region.state
-    freshness = CutOff(state, scene.now_ms, {})
+    freshness = PartitionedFreshness(state, scene.now_ms, {})
     assert build_full_node(state, "nodes/n1", freshness).HasField("last_known_good")
     scene.revoke(ZONE, serial_number="1f")
     assert not build_full_node(state, "nodes/n1", freshness).HasField("last_known_good")
 
 
-def test_missing_serial_can_be_accepted_until_a_new_one_appears(scene: Scene) -> None:
+def test_missing_serial_can_be_accepted_until_a_new_one_appears(scene: TrustHarness) -> None:
     scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"})
     assert scene.trust() == (0.25, ["SERIAL_VANISHED"])
     scene.write(aspects.NODE_SPEC, hardware={"serial": "none"})
@@ -190,7 +190,7 @@ KEY = "e" * 64
 ENTRY = hardware.get_entry_subject(KEY)
 
 
-def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:
+def bind(scene: TrustHarness, log: str = "MATCHES", **fields: Any) -> None:
     """Binds the node to a TPM, which then quotes."""
     scene.write(aspects.TPM_BINDING, endorsement_key=KEY, attestation_key=b"first", **fields)
     scene.present(fingerprint="dd" * 32, certificates=[{"issuer": ZONE}], began_s=100)
@@ -204,7 +204,7 @@ def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:
     )
 
 
-def test_allowlist_endorses_a_tpm_only_while_it_lists_this_node(scene: Scene) -> None:
+def test_allowlist_endorses_a_tpm_only_while_it_lists_this_node(scene: TrustHarness) -> None:
     scene.write(aspects.EXISTENCE, ENTRY, exists=True)
     scene.write(aspects.ENDORSEMENT_KEY, ENTRY, fingerprint=KEY, node="n1")
     assert scene.trust() == (0.75, ["KEYS_IN_FILES"])
@@ -218,7 +218,7 @@ def test_allowlist_endorses_a_tpm_only_while_it_lists_this_node(scene: Scene) ->
         assert list(scene.bases.values()) == ["NONE", *["SOFTWARE"] * 6]
 
 
-def test_manufacturer_is_trusted_by_root_certificate_and_not_by_name(scene: Scene) -> None:
+def test_manufacturer_is_trusted_by_root_certificate_and_not_by_name(scene: TrustHarness) -> None:
     manufacturer = Manufacturer()
     bind(scene, manufacturer="acme", manufacturer_root=hashlib.sha256(to_der(manufacturer.root)).hexdigest())
     for exists, trusted, score in ((True, manufacturer, 1), (False, manufacturer, 0.75), (True, Manufacturer(), 0.75)):
@@ -228,7 +228,7 @@ def test_manufacturer_is_trusted_by_root_certificate_and_not_by_name(scene: Scen
         assert ("HARDWARE" in scene.bases.values()) == (score == 1)
 
 
-def test_only_a_matching_boot_log_for_the_current_key_verifies_boot(scene: Scene) -> None:
+def test_only_a_matching_boot_log_for_the_current_key_verifies_boot(scene: TrustHarness) -> None:
     bind(scene, "CHANGED", approve_principal="user:a")
     assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "FAILED")
     bind(scene, "MISSING", approve_principal="user:a")

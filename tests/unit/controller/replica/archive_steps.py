@@ -11,7 +11,7 @@ from controller.replica.retention import ArchivePruner
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.replica.compacting import Compacting
+from tests.unit.controller.replica.compacting import CompactingReplica
 
 DAY_MS = 86_400_000
 NODES = 5
@@ -22,7 +22,7 @@ def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "SEGMENTS_PER_JOB", 3)
 
 
-async def report(at: Compacting, count: int) -> None:
+async def write_reports(at: CompactingReplica, count: int) -> None:
     """Commits reports of some nodes, of 2 KB each."""
     for number in range(count):
         state = node_pb2.ActualState(components=running_app(f"{number} " + "x" * 2048))
@@ -34,14 +34,14 @@ async def report(at: Compacting, count: int) -> None:
         )
 
 
-async def archived(at: Compacting, count: int) -> list[Segment]:
+async def fill_archive(at: CompactingReplica, count: int) -> list[Segment]:
     """Has a replica write reports until there are archived segments. Returns them."""
     await at.write(1)
-    await report(at, count)
+    await write_reports(at, count)
     await at.stored()
     await at.compaction.run_once()
     return at.log.trimmed_segments()
 
 
-def kept(at: Compacting, history: HistorySection | None = None) -> ArchivePruner:
+def archive_pruner(at: CompactingReplica, history: HistorySection | None = None) -> ArchivePruner:
     return ArchivePruner(at.replica, at.log, history or HistorySection())

@@ -36,7 +36,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "RETRY_S", 0.01)
 
 
-class Compacting:
+class CompactingReplica:
     """A replica, and its compaction as a test has it look."""
 
     def __init__(self, directory: Path, name: str, limit_bytes: int | None = None) -> None:
@@ -81,9 +81,9 @@ class Compacting:
 
 
 @pytest.fixture
-async def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compacting]:
+async def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CompactingReplica]:
     monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", 0.01)
-    made = Compacting(tmp_path, "r1")
+    made = CompactingReplica(tmp_path, "r1")
     await asyncio.wait_for(made.replica.wait_until_replayed(), DEADLINE_S)
     await until(lambda: made.replica.is_leader, "leadership")
     yield made

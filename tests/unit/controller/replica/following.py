@@ -6,7 +6,7 @@ from controller.replica.content_feed import ContentFeed
 from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsResponse
 
 
-class Following:
+class ManualFollower:
     """The replica r2. It is waited for from now on."""
 
     def __init__(self, added: ContentFeed) -> None:

@@ -15,13 +15,19 @@ from controller.replica import compaction
 from controller.scheduling.time_slices import TimeSlicer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from tests.unit.controller.replica.compacting import BUDGET_BYTES, SEGMENT_BYTES, Compacting, leader, small_segments
+from tests.unit.controller.replica.compacting import (
+    BUDGET_BYTES,
+    SEGMENT_BYTES,
+    CompactingReplica,
+    leader,
+    small_segments,
+)
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["leader", "small_segments"]
 
 
-async def test_small_log_is_not_compacted(leader: Compacting) -> None:
+async def test_small_log_is_not_compacted(leader: CompactingReplica) -> None:
     await leader.write(3)
     await leader.compaction.run_once()
     assert leader.log.segments == []
@@ -30,7 +36,7 @@ async def test_small_log_is_not_compacted(leader: Compacting) -> None:
     assert (storage.start, storage.archived_to, storage.archive_bytes) == (0, 0, 0)
 
 
-async def test_within_the_budget_commits_are_archived_and_kept(leader: Compacting) -> None:
+async def test_within_the_budget_commits_are_archived_and_kept(leader: CompactingReplica) -> None:
     await leader.write(20)
     await leader.stored()
     await leader.compaction.run_once()
@@ -38,7 +44,7 @@ async def test_within_the_budget_commits_are_archived_and_kept(leader: Compactin
     assert leader.log.start == 0
 
 
-async def test_older_half_is_trimmed_when_over_budget(leader: Compacting) -> None:
+async def test_older_half_is_trimmed_when_over_budget(leader: CompactingReplica) -> None:
     await leader.write(120)
     await leader.stored()
     before = (await leader.log.store.space()).file_bytes
@@ -59,7 +65,7 @@ async def test_older_half_is_trimmed_when_over_budget(leader: Compacting) -> Non
 
 
 async def test_commits_missing_from_the_read_model_are_retained(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leader.write(120)
     await leader.stored()
@@ -69,7 +75,7 @@ async def test_commits_missing_from_the_read_model_are_retained(
 
 
 async def test_lagging_replica_delays_trimming_up_to_a_limit(
-    leader: Compacting, caplog: pytest.LogCaptureFixture
+    leader: CompactingReplica, caplog: pytest.LogCaptureFixture
 ) -> None:
     await leader.write(50)
     await leader.stored()
@@ -85,7 +91,7 @@ async def test_lagging_replica_delays_trimming_up_to_a_limit(
     assert "compacting commits that some replicas have not archived yet" in caplog.text
 
 
-async def test_lagging_replica_cannot_fill_the_quota(leader: Compacting) -> None:
+async def test_lagging_replica_cannot_fill_the_quota(leader: CompactingReplica) -> None:
     await leader.write(80)
     await leader.stored()
     await leader.stored_log.publish_archived_offset("r2", 10)
@@ -99,7 +105,7 @@ async def test_lagging_replica_cannot_fill_the_quota(leader: Compacting) -> None
 
 
 async def test_store_stays_near_its_budget_while_writes_outpace_compaction(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state, commits_per_budget = leader.replica.state, BUDGET_BYTES // 2048
 
@@ -115,7 +121,7 @@ async def test_store_stays_near_its_budget_while_writes_outpace_compaction(
 
 
 async def test_fetching_the_archive_does_not_scan_the_directory_for_each_segment(
-    leader: Compacting, tmp_path: Path
+    leader: CompactingReplica, tmp_path: Path
 ) -> None:
     async def fetch(offset: int) -> bytes | None:
         fetched_offsets.append(offset)
@@ -140,8 +146,8 @@ async def test_fetching_the_archive_does_not_scan_the_directory_for_each_segment
     assert scan.call_count == 2
 
 
-async def test_a_standby_archives_for_itself_and_never_trims(leader: Compacting, tmp_path: Path) -> None:
-    standby = Compacting(tmp_path, "r2")
+async def test_a_standby_archives_for_itself_and_never_trims(leader: CompactingReplica, tmp_path: Path) -> None:
+    standby = CompactingReplica(tmp_path, "r2")
     try:
         await asyncio.wait_for(standby.replica.wait_until_replayed(), DEADLINE_S)
         await leader.write(120)
@@ -159,9 +165,9 @@ async def test_a_standby_archives_for_itself_and_never_trims(leader: Compacting,
 
 
 async def test_the_leader_keeps_commits_for_a_standby_that_has_no_segment_yet(
-    leader: Compacting, tmp_path: Path
+    leader: CompactingReplica, tmp_path: Path
 ) -> None:
-    standby = Compacting(tmp_path, "r2")
+    standby = CompactingReplica(tmp_path, "r2")
     try:
         await standby.replica.wait_until_replayed()
         await standby.compaction.run_once()
@@ -177,7 +183,7 @@ async def test_the_leader_keeps_commits_for_a_standby_that_has_no_segment_yet(
 
 
 async def test_compaction_continues_after_a_failure(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await leader.write(120)
     await leader.stored()
@@ -201,7 +207,7 @@ async def test_compaction_continues_after_a_failure(
     assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
 
 
-async def test_a_restart_without_the_read_model_replays_the_archive(leader: Compacting, tmp_path: Path) -> None:
+async def test_a_restart_without_the_read_model_replays_the_archive(leader: CompactingReplica, tmp_path: Path) -> None:
     await leader.write(120)
     await leader.stored()
     await leader.compaction.run_once()
@@ -210,7 +216,7 @@ async def test_a_restart_without_the_read_model_replays_the_archive(leader: Comp
     await leader.stop()
     for suffix in ("", "-wal", "-shm"):
         (tmp_path / "r1" / f"store.sqlite{suffix}").unlink(missing_ok=True)
-    again = Compacting(tmp_path, "r1")
+    again = CompactingReplica(tmp_path, "r1")
     try:
         await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
         assert again.replica.state.next_offset >= end

@@ -8,7 +8,7 @@ import pytest
 
 from controller.replica import content_feed
 from controller.replica.content_feed import ContentFeed, Item
-from tests.unit.controller.replica.following import Following
+from tests.unit.controller.replica.following import ManualFollower
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(content_feed, "MAX_RECENT_ADDITIONS", 2)
     added = ContentFeed()
-    other = Following(added)
+    other = ManualFollower(added)
     assert (await other.ask()).has_gap
     for digests, has_gap in (("ab", False), ("cde", True), ("f", False)):
         added.add(Item(digest=each) for each in digests)
@@ -30,7 +30,7 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(monkeypatch: p
 
 async def test_write_waits_for_one_copy_and_reports_the_slower_replica() -> None:
     added = ContentFeed()
-    other = Following(added)
+    other = ManualFollower(added)
     added.set_followers(["r2", "r3"])
     added.add([Item()])
     copied = asyncio.create_task(added.wait_until_replicated())

@@ -6,12 +6,12 @@ from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable
 from controller.replica.durable_record import DurableRecord
-from tests.unit.controller.replica.compacting import Compacting, leader
+from tests.unit.controller.replica.compacting import CompactingReplica, leader
 
 __all__ = ["leader"]
 
 
-async def test_unchanged_record_is_not_rewritten(leader: Compacting) -> None:
+async def test_unchanged_record_is_not_rewritten(leader: CompactingReplica) -> None:
     record = DurableRecord(leader.log, leader.replica.journal(), "webhook/oncall")
     outcomes = [None, LogUnavailable("no answer"), None]
     with patch.object(leader.log, "put_record", side_effect=outcomes) as keep:

@@ -40,7 +40,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests.support.clock import Clock
-from tests.unit.controller.gated_log import GatedLog, Stands
+from tests.unit.controller.gated_log import CommitStored, GatedLog
 
 ME = Identity("edge-a1-control", "edge-a1", "1")
 ROOT_KEY = bytes(32)
@@ -50,7 +50,7 @@ def policy_key(number: int) -> Key:
     return Key("edge-a1", f"policies/p{number}", POLICY)
 
 
-class Bench:
+class JournalHarness:
     """A journal on a real log, and what it told."""
 
     def __init__(self, log: GatedLog, lease: LeadershipLease) -> None:
@@ -100,10 +100,10 @@ def put(proposal: Proposal, number: int, version: str = "v1") -> int:
 
 
 @pytest.fixture
-async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+async def bench(tmp_path: Path) -> AsyncIterator[JournalHarness]:
     log = GatedLog(tmp_path / "log.sqlite")
     await log.open(bytes(16))
-    made = Bench(log, await log.campaign("r1", 5))
+    made = JournalHarness(log, await log.campaign("r1", 5))
     await made.start()
     yield made
     log.gate.set()
@@ -115,11 +115,11 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
     await log.close()
 
 
-async def gathered(*submissions: asyncio.Future[Any]) -> list[Any]:
+async def gather_results(*submissions: asyncio.Future[Any]) -> list[Any]:
     return await asyncio.wait_for(asyncio.gather(*submissions, return_exceptions=True), 60)
 
 
-async def test_response_is_sent_after_its_commit_is_durable_and_applied(bench: Bench) -> None:
+async def test_response_is_sent_after_its_commit_is_durable_and_applied(bench: JournalHarness) -> None:
     await bench.holding()
     assert bench.version(0) is None
     assert not bench.under_way.done()
@@ -130,7 +130,7 @@ async def test_response_is_sent_after_its_commit_is_durable_and_applied(bench: B
     assert [(a.offset, c.offset, s) for a, c, s in bench.applied] == [(0, 0, len(bench.log.appended[0]))]
 
 
-async def test_writes_arriving_during_a_commit_share_the_next_one(bench: Bench) -> None:
+async def test_writes_arriving_during_a_commit_share_the_next_one(bench: JournalHarness) -> None:
     await bench.holding()
     writes = [asyncio.ensure_future(bench.write(n)) for n in range(1, 50)]
     await asyncio.sleep(0)
@@ -140,8 +140,8 @@ async def test_writes_arriving_during_a_commit_share_the_next_one(bench: Bench) 
     assert len(bench.log.appended) == 2
 
 
-async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: Bench) -> None:
-    await gathered(*(asyncio.ensure_future(bench.write(number)) for number in range(2)))
+async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: JournalHarness) -> None:
+    await gather_results(*(asyncio.ensure_future(bench.write(number)) for number in range(2)))
     bench.log.gate.clear()
     first = asyncio.ensure_future(bench.write(0))
     following: list[asyncio.Future[Any]] = []
@@ -152,7 +152,7 @@ async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: Be
             for _ in range(IDLE_ITERATIONS // 2):
                 await asyncio.sleep(0)
     bench.log.gate.set()
-    await gathered(first, *following)
+    await gather_results(first, *following)
     assert len(following) < MAX_REQUESTS_PER_COMMIT
 
 
@@ -162,7 +162,7 @@ def slowly(proposal: Proposal, number: int) -> int:
     return put(proposal, number)
 
 
-async def test_other_tasks_run_while_a_large_commit_is_drafted(bench: Bench) -> None:
+async def test_other_tasks_run_while_a_large_commit_is_drafted(bench: JournalHarness) -> None:
     seen = []
     turns = 0
 
@@ -181,7 +181,7 @@ async def test_other_tasks_run_while_a_large_commit_is_drafted(bench: Bench) -> 
     assert len(bench.log.appended) == 2
 
 
-async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_drafted(bench: Bench) -> None:
+async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_drafted(bench: JournalHarness) -> None:
     drafted = asyncio.Event()
 
     def draft(proposal: Proposal) -> None:
@@ -191,12 +191,12 @@ async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_draft
     writes = [asyncio.ensure_future(bench.journal.submit(draft)) for _ in range(5)]
     await drafted.wait()
     bench.journal.close_for_rebuild(RebuildRequired(None))
-    answers = await gathered(*writes)
+    answers = await gather_results(*writes)
     assert [type(answer) for answer in answers] == [JournalClosed] * len(writes)
     assert not bench.log.appended
 
 
-async def test_commit_records_replica_token_and_clock(bench: Bench) -> None:
+async def test_commit_records_replica_token_and_clock(bench: JournalHarness) -> None:
     await bench.write(1)
     commit = event_pb2.Commit.FromString(bench.log.appended[0])
     assert commit.replica == "r1"
@@ -204,7 +204,7 @@ async def test_commit_records_replica_token_and_clock(bench: Bench) -> None:
     assert commit.clock == bench.journal.clock.last > 0
 
 
-async def test_rejected_request_discards_only_its_own_drafts(bench: Bench) -> None:
+async def test_rejected_request_discards_only_its_own_drafts(bench: JournalHarness) -> None:
     def refused(proposal: Proposal) -> None:
         put(proposal, 1, "refused")
         put(proposal, 2, "refused")
@@ -217,7 +217,7 @@ async def test_rejected_request_discards_only_its_own_drafts(bench: Bench) -> No
     await asyncio.sleep(0)
     bench.log.gate.set()
 
-    results = await gathered(before, between, after)
+    results = await gather_results(before, between, after)
 
     assert isinstance(results[1], EtagMismatch)
     assert bench.version(1) == "last"
@@ -225,7 +225,7 @@ async def test_rejected_request_discards_only_its_own_drafts(bench: Bench) -> No
     assert [r.value for r in (results[0], results[2]) if isinstance(r, CommitResult)] == [2, 3]
 
 
-async def test_request_sees_earlier_drafts(bench: Bench) -> None:
+async def test_request_sees_earlier_drafts(bench: JournalHarness) -> None:
     await bench.holding()
     first = asyncio.ensure_future(bench.write(1, "v1"))
 
@@ -241,13 +241,13 @@ async def test_request_sees_earlier_drafts(bench: Bench) -> None:
     assert (committed.value, committed.offset) == ("v1", None)
 
 
-async def test_request_without_writes_creates_no_commit(bench: Bench) -> None:
+async def test_request_without_writes_creates_no_commit(bench: JournalHarness) -> None:
     committed = await bench.journal.submit(lambda proposal: proposal.is_empty)
     assert (committed.value, committed.offset) == (True, None)
     assert bench.log.appended == []
 
 
-async def test_rejection_based_on_drafts_waits_for_their_commit(bench: Bench) -> None:
+async def test_rejection_based_on_drafts_waits_for_their_commit(bench: JournalHarness) -> None:
     def create(proposal: Proposal) -> None:
         if proposal.winner(policy_key(1)) is not None:
             raise AlreadyExists("p1 exists")
@@ -257,11 +257,11 @@ async def test_rejection_based_on_drafts_waits_for_their_commit(bench: Bench) ->
     first = asyncio.ensure_future(bench.journal.submit(create))
     second = asyncio.ensure_future(bench.journal.submit(create))
     await asyncio.sleep(0)
-    bench.log.failures.append((LogUnavailable("no"), Stands.NOT_WRITTEN))  # of the one under way
-    bench.log.failures.append((LogUnavailable("no"), Stands.NOT_WRITTEN))
+    bench.log.failures.append((LogUnavailable("no"), CommitStored.NOT_WRITTEN))  # of the one under way
+    bench.log.failures.append((LogUnavailable("no"), CommitStored.NOT_WRITTEN))
     bench.log.gate.set()
 
-    results = await gathered(bench.under_way, first, second)
+    results = await gather_results(bench.under_way, first, second)
 
     assert [type(r) for r in results] == [LogUnavailable] * 3
     await bench.journal.submit(create)
@@ -269,9 +269,9 @@ async def test_rejection_based_on_drafts_waits_for_their_commit(bench: Bench) ->
         await bench.journal.submit(create)
 
 
-async def test_failed_append_drops_its_drafts_and_the_journal_continues(bench: Bench) -> None:
-    bench.log.failures.append((LogUnavailable("etcd is away"), Stands.NOT_WRITTEN))
-    results = await gathered(*(asyncio.ensure_future(bench.write(n)) for n in (1, 2)))
+async def test_failed_append_drops_its_drafts_and_the_journal_continues(bench: JournalHarness) -> None:
+    bench.log.failures.append((LogUnavailable("etcd is away"), CommitStored.NOT_WRITTEN))
+    results = await gather_results(*(asyncio.ensure_future(bench.write(n)) for n in (1, 2)))
     assert [type(r) for r in results] == [LogUnavailable] * 2
     assert bench.version(1) is None
     assert bench.applied == []
@@ -281,8 +281,8 @@ async def test_failed_append_drops_its_drafts_and_the_journal_continues(bench: B
     assert (committed.value, committed.offset) == (1, 0)
 
 
-@pytest.mark.parametrize("stands", list(Stands))
-async def test_unknown_outcome_is_reported_and_stops_the_journal(bench: Bench, stands: Stands) -> None:
+@pytest.mark.parametrize("stands", list(CommitStored))
+async def test_unknown_outcome_is_reported_and_stops_the_journal(bench: JournalHarness, stands: CommitStored) -> None:
     bench.log.failures.append((OutcomeUnknown("no answer"), stands))
     with pytest.raises(WriteOutcomeUnknown, match="request_id"):
         await bench.write(1)
@@ -291,18 +291,18 @@ async def test_unknown_outcome_is_reported_and_stops_the_journal(bench: Bench, s
     with pytest.raises(JournalClosed):
         await bench.write(2)
     stored = await bench.log.read(0, 1 << 20)
-    assert len(stored) == (1 if stands is Stands.WRITTEN else 0)
+    assert len(stored) == (1 if stands is CommitStored.WRITTEN else 0)
 
 
 @pytest.mark.parametrize("error", [Fenced("newer leader"), HeadMoved("moved"), LogRequestRejected("no")])
-async def test_definite_rejection_is_not_an_unknown_outcome(bench: Bench, error: LogError) -> None:
-    bench.log.failures.append((error, Stands.NOT_WRITTEN))
+async def test_definite_rejection_is_not_an_unknown_outcome(bench: JournalHarness, error: LogError) -> None:
+    bench.log.failures.append((error, CommitStored.NOT_WRITTEN))
     with pytest.raises(JournalClosed, match="nothing was written"):
         await bench.write(1)
     assert isinstance(await bench.journal.failed, JournalClosed)
 
 
-async def test_log_rejects_an_append_from_a_superseded_leader(bench: Bench) -> None:
+async def test_log_rejects_an_append_from_a_superseded_leader(bench: JournalHarness) -> None:
     await bench.lease.release()
     successor = await bench.log.campaign("r2", 5)
     with pytest.raises(JournalClosed):
@@ -311,18 +311,18 @@ async def test_log_rejects_an_append_from_a_superseded_leader(bench: Bench) -> N
     await successor.release()
 
 
-async def test_closing_releases_all_waiters(bench: Bench) -> None:
+async def test_closing_releases_all_waiters(bench: JournalHarness) -> None:
     await bench.holding()
     waiting = asyncio.ensure_future(bench.write(1))
     await asyncio.sleep(0)
     await bench.journal.close()
-    results = await gathered(bench.under_way, waiting)
+    results = await gather_results(bench.under_way, waiting)
     assert [type(r) for r in results] == [WriteOutcomeUnknown, JournalClosed]
     with pytest.raises(JournalClosed):
         await bench.write(2)
 
 
-async def test_internal_error_stops_the_journal_and_releases_all_waiters(bench: Bench) -> None:
+async def test_internal_error_stops_the_journal_and_releases_all_waiters(bench: JournalHarness) -> None:
     bench.fault = ZeroDivisionError("a bug")
     with pytest.raises(WriteOutcomeUnknown):
         await bench.write(1)
@@ -331,7 +331,7 @@ async def test_internal_error_stops_the_journal_and_releases_all_waiters(bench: 
     assert bench.journal.failed.exception() is bench.fault
 
 
-async def test_writes_beyond_the_queue_limit_are_rejected_immediately(bench: Bench) -> None:
+async def test_writes_beyond_the_queue_limit_are_rejected_immediately(bench: JournalHarness) -> None:
     await bench.holding()
     writes = [asyncio.ensure_future(bench.write(n % 5)) for n in range(MAX_QUEUED_REQUESTS)]
     await asyncio.sleep(0)
@@ -342,7 +342,7 @@ async def test_writes_beyond_the_queue_limit_are_rejected_immediately(bench: Ben
     await asyncio.gather(*writes, return_exceptions=True)
 
 
-async def test_abandoned_write_is_skipped(bench: Bench) -> None:
+async def test_abandoned_write_is_skipped(bench: JournalHarness) -> None:
     await bench.holding()
     given_up = asyncio.ensure_future(bench.write(1))
     await asyncio.sleep(0)
@@ -359,7 +359,7 @@ def fill(proposal: Proposal, number: int, size: int) -> None:
         put(proposal, number, "x" * part)
 
 
-async def test_request_that_does_not_fit_any_more_goes_into_the_next_commit(bench: Bench) -> None:
+async def test_request_that_does_not_fit_any_more_goes_into_the_next_commit(bench: JournalHarness) -> None:
     await bench.holding()
     small = asyncio.ensure_future(bench.journal.submit(lambda p: fill(p, 1, 300_000)))
     large = asyncio.ensure_future(bench.journal.submit(lambda p: fill(p, 2, 800_000)))
@@ -370,19 +370,19 @@ async def test_request_that_does_not_fit_any_more_goes_into_the_next_commit(benc
     assert all(len(commit) <= MAX_COMMIT_BYTES for commit in bench.log.appended)
 
 
-async def test_oversized_request_does_not_affect_others(bench: Bench) -> None:
+async def test_oversized_request_does_not_affect_others(bench: JournalHarness) -> None:
     await bench.holding()
     small = asyncio.ensure_future(bench.write(1))
     large = asyncio.ensure_future(bench.journal.submit(lambda p: fill(p, 2, MAX_PROPOSED_BYTES + 200_000)))
     other = asyncio.ensure_future(bench.write(3))
     await asyncio.sleep(0)
     bench.log.gate.set()
-    results = await gathered(small, large, other)
+    results = await gather_results(small, large, other)
     assert [type(r) for r in results] == [CommitResult, CommitTooLarge, CommitResult]
     assert (bench.version(1), bench.version(2), bench.version(3)) == ("v1", None, "v1")
 
 
-async def test_replaying_the_log_reproduces_the_state(bench: Bench) -> None:
+async def test_replaying_the_log_reproduces_the_state(bench: JournalHarness) -> None:
     await asyncio.gather(*(bench.write(n % 3, f"v{n}") for n in range(20)))
     again = FederationState(ME.controller, Ed25519Verifier(), ROOT_KEY)
     for offset, data in await bench.log.read(0, 1 << 24):

@@ -8,19 +8,19 @@ from controller.readmodel.changes import Changes
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 from tools.lab.waiting import DEADLINE_S
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 BATCH = "/souverix.v1.NodeService/BatchCreateNodes"
 
 
-class Waiting:
+class LaggingRoot:
     """The root's replica, which has not heard yet what its region wrote."""
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region-a-control", "region-a")
+        self.region = child_controller(self.root, "region-a-control", "region-a")
         self.state: FederationState = self.root.replayed()
         self.changes = Changes()
         self.arrivals = WriteArrivalWaiter(self.state, self.changes)
@@ -33,8 +33,8 @@ class Waiting:
 
 
 @pytest.fixture
-def waiting() -> Waiting:
-    return Waiting()
+def lagging_root() -> LaggingRoot:
+    return LaggingRoot()
 
 
 def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteReceipt:
@@ -46,32 +46,34 @@ def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteRece
     )
 
 
-async def test_response_waits_until_its_events_are_applied_locally(waiting: Waiting) -> None:
-    write = waiting.region.write_policy("region-a", "v1")
-    response = policy_pb2.CreatePolicyResponse(receipt=receipt_of(waiting.region, write.sequence)).SerializeToString()
-    wait_for_write = asyncio.create_task(waiting.arrivals.wait_for_write(CREATE, response, DEADLINE_S))
+async def test_response_waits_until_its_events_are_applied_locally(lagging_root: LaggingRoot) -> None:
+    write = lagging_root.region.write_policy("region-a", "v1")
+    response = policy_pb2.CreatePolicyResponse(
+        receipt=receipt_of(lagging_root.region, write.sequence)
+    ).SerializeToString()
+    wait_for_write = asyncio.create_task(lagging_root.arrivals.wait_for_write(CREATE, response, DEADLINE_S))
     await asyncio.sleep(0)
     assert not wait_for_write.done()
 
-    waiting.hear()
+    lagging_root.hear()
 
     assert await wait_for_write == response
 
 
-async def test_delayed_events_are_reported_as_in_transit(waiting: Waiting) -> None:
-    write = waiting.region.write_policy("region-a", "v1")
+async def test_delayed_events_are_reported_as_in_transit(lagging_root: LaggingRoot) -> None:
+    write = lagging_root.region.write_policy("region-a", "v1")
     response = node_pb2.BatchCreateNodesResponse()
     for number in (write.sequence, write.sequence + 1):
-        response.results.add(receipt=receipt_of(waiting.region, number))
+        response.results.add(receipt=receipt_of(lagging_root.region, number))
 
-    told = await waiting.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
+    told = await lagging_root.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
 
     results = node_pb2.BatchCreateNodesResponse.FromString(told).results
     assert [result.receipt.arrival_pending for result in results] == [True, True]
 
 
-async def test_a_write_that_changed_nothing_is_not_awaited(waiting: Waiting) -> None:
+async def test_a_write_that_changed_nothing_is_not_awaited(lagging_root: LaggingRoot) -> None:
     response = policy_pb2.CreatePolicyResponse(
         receipt=receipt_pb2.WriteReceipt(domain=ROOT, controller="region-a-control")
     ).SerializeToString()
-    assert await waiting.arrivals.wait_for_write(CREATE, response, None) == response
+    assert await lagging_root.arrivals.wait_for_write(CREATE, response, None) == response

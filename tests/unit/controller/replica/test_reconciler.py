@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 #: More than a commit takes, in events that each fit into one.
@@ -28,7 +28,7 @@ TOO_MUCH = ["x" * 200 * 1024] * 6
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 
@@ -69,7 +69,7 @@ def _copy_of(subject: str, number: int) -> Key:
 
 
 @contextlib.asynccontextmanager
-async def running(controller: Controller, copier: Copier) -> AsyncIterator[None]:
+async def run_reconciler(controller: Controller, copier: Copier) -> AsyncIterator[None]:
     task = asyncio.create_task(copier.run(controller.replica.journal()))
     try:
         yield
@@ -95,7 +95,7 @@ async def test_existing_and_new_keys_are_reconciled_in_few_commits(controller: C
     copier = Copier(controller.replica)
     before = await write(controller, *(f"p{number}" for number in range(300)))
     begun = controller.replica.state.next_offset
-    async with running(controller, copier):
+    async with run_reconciler(controller, copier):
         await until(lambda: all(map(copier.has_copied, before)), "the copies of what was there")
         assert controller.replica.state.next_offset - begun <= 30
         [new] = await write(controller, "p-new")
@@ -112,7 +112,7 @@ async def test_failing_key_is_retried_without_affecting_others(controller: Contr
         return [subject]
 
     copier = Copier(controller.replica, versions)
-    async with running(controller, copier):
+    async with run_reconciler(controller, copier):
         subjects = await write(controller, "p1", "p2", "p3", "p4")
         await until(lambda: all(map(copier.has_copied, subjects[2:])), "the others")
         await until(lambda: all(map(copier.has_copied, subjects)), "all")
@@ -120,7 +120,7 @@ async def test_failing_key_is_retried_without_affecting_others(controller: Contr
 
 async def test_key_too_large_for_a_commit_does_not_affect_others(controller: Controller) -> None:
     copier = Copier(controller.replica, lambda s: TOO_MUCH if s == "policies/p2" else [s])
-    async with running(controller, copier):
+    async with run_reconciler(controller, copier):
         large, *others = await write(controller, "p2", "p1", "p3")
         await until(lambda: all(map(copier.has_copied, others)), "the others")
     assert not copier.has_copied(large)
@@ -135,7 +135,7 @@ async def test_reconciler_that_needs_recovery_waits_for_it(
     patient = Copier(controller.replica)
     patient.needs_recovery = True
     [subject] = await write(controller, "p1")
-    async with running(controller, patient):
+    async with run_reconciler(controller, patient):
         await controller.clock.advance(seconds=10)
         assert not patient.has_copied(subject)
         known.append(True)
@@ -151,5 +151,5 @@ async def test_keys_that_are_always_due_do_not_starve_a_write(controller: Contro
 
     copier = OverloadedCopier(controller.replica)
     [subject] = await write(controller, "p1")
-    async with running(controller, copier):
+    async with run_reconciler(controller, copier):
         await until(lambda: copier.has_copied(subject), "the copy")

@@ -18,7 +18,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
-from tests.unit.controller.gated_log import GatedLog, Stands
+from tests.unit.controller.gated_log import CommitStored, GatedLog
 from tests.unit.controller.replica.no_links import NoLinks
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -38,7 +38,7 @@ class ObservedLog(GatedLog):
         return lease
 
 
-class Running:
+class RunningReplica:
     """One replica and its life."""
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -55,14 +55,14 @@ class Running:
         self.life = asyncio.create_task(self.replica.run())
         return self.life
 
-    async def ready(self) -> Running:
+    async def ready(self) -> RunningReplica:
         """Waits until it has read its log."""
         if self.life is None:
             self.start()
         await asyncio.wait_for(self.replica.wait_until_replayed(), DEADLINE_S)
         return self
 
-    async def leader(self) -> Running:
+    async def leader(self) -> RunningReplica:
         """Waits until it is leader."""
         await self.ready()
         await until(lambda: self.replica.is_leader, "leadership")
@@ -88,15 +88,15 @@ class Running:
         return str(held.body().version) if held is not None else None
 
 
-Make = Callable[[str], Running]
+Make = Callable[[str], RunningReplica]
 
 
 @pytest.fixture
 async def make(tmp_path: Path) -> AsyncIterator[Make]:
-    made: list[Running] = []
+    made: list[RunningReplica] = []
 
-    def replica(name: str) -> Running:
-        made.append(Running(tmp_path, name))
+    def replica(name: str) -> RunningReplica:
+        made.append(RunningReplica(tmp_path, name))
         return made[-1]
 
     yield replica
@@ -175,7 +175,7 @@ async def test_write_in_flight_during_lease_loss_has_an_unknown_outcome(make: Ma
 
 async def test_stored_commit_with_unknown_outcome_is_applied_when_read_back(make: Make) -> None:
     one = await make("r1").leader()
-    one.log.failures.append((OutcomeUnknown("no answer"), Stands.WRITTEN))
+    one.log.failures.append((OutcomeUnknown("no answer"), CommitStored.WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await one.write("v1")
     await until(lambda: len(one.log.leases) == 2 and one.replica.is_leader, "the next leadership")
@@ -185,7 +185,7 @@ async def test_stored_commit_with_unknown_outcome_is_applied_when_read_back(make
 
 async def test_unstored_commit_with_unknown_outcome_leaves_no_trace(make: Make) -> None:
     one = await make("r1").leader()
-    one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
+    one.log.failures.append((OutcomeUnknown("no answer"), CommitStored.NOT_WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await one.write("v1")
     await until(lambda: len(one.log.leases) == 2 and one.replica.is_leader, "the next leadership")
@@ -247,7 +247,7 @@ def test_leader_task_is_registered_once(tmp_path: Path) -> None:
     async def leader_task(journal: Journal) -> None: ...
 
     async def register() -> None:
-        replica = Running(tmp_path, "r1").replica
+        replica = RunningReplica(tmp_path, "r1").replica
         replica.run_on_leader(leader_task)
         with pytest.raises(ValueError, match="already registered"):
             replica.run_on_leader(leader_task)
@@ -289,7 +289,7 @@ async def test_leader_task_that_fails_with_its_journal_does_not_stop_the_replica
         await asyncio.Event().wait()
 
     one = make("r1")
-    one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
+    one.log.failures.append((OutcomeUnknown("no answer"), CommitStored.NOT_WRITTEN))
     one.replica.run_on_leader(leader_task)
     life = one.start()
     await until(lambda: len(runs) == 2, "the leader task of the next leadership")

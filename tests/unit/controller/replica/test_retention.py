@@ -32,8 +32,8 @@ from federation.events.names import format_event_name
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2, node_pb2
 from tests.support.clock import Clock
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.replica.archive_steps import DAY_MS, archived, few_at_once, kept, report
-from tests.unit.controller.replica.compacting import SEGMENT_BYTES, Compacting, leader, small_segments
+from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive, write_reports
+from tests.unit.controller.replica.compacting import SEGMENT_BYTES, CompactingReplica, leader, small_segments
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["few_at_once", "leader", "small_segments"]
@@ -49,21 +49,21 @@ def _no_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "run_module", in_this_process)
 
 
-async def look(retained: ArchivePruner, days: int) -> None:
+async def run_retention(retained: ArchivePruner, days: int) -> None:
     """Does all that is due some days from now."""
     for passed_ms in (0, days * DAY_MS):
         await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
 
 
-async def test_superseded_reports_are_pruned(leader: Compacting) -> None:
-    before = await archived(leader, 150)
+async def test_superseded_reports_are_pruned(leader: CompactingReplica) -> None:
+    before = await fill_archive(leader, 150)
     assert len(before) >= 3
     held = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
     files = [leader.log.directory.segment_path(segment) for segment in before]
     size = sum(file.stat().st_size for file in files)
 
-    assert not await kept(leader).prune_next(wall_clock_ms())
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert not await archive_pruner(leader).prune_next(wall_clock_ms())
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
 
     [shortened] = [each for each in leader.log.segments if each.level]
     assert (shortened.first, shortened.end) == (before[0].first, before[2].end)
@@ -73,15 +73,15 @@ async def test_superseded_reports_are_pruned(leader: Compacting) -> None:
     assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
 
-async def test_replica_that_lost_its_store_replays_a_pruned_log(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 150)
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+async def test_replica_that_lost_its_store_replays_a_pruned_log(leader: CompactingReplica, tmp_path: Path) -> None:
+    await fill_archive(leader, 150)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     state = leader.replica.state
     before = {key: [w.raw for w in held] for key, held in state.table.items()}
     await leader.stop()
     for file in (tmp_path / "r1").glob("store.sqlite*"):
         file.unlink()
-    again = Compacting(tmp_path, "r1")
+    again = CompactingReplica(tmp_path, "r1")
     try:
         await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
         table = again.replica.state.table
@@ -92,18 +92,18 @@ async def test_replica_that_lost_its_store_replays_a_pruned_log(leader: Compacti
 
 
 async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
-    leader: Compacting, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
     for _ in range(15):
         await leader.replica.journal().submit(
             lambda proposal: write_audit(proposal, audit_pb2.AuditRecord(action="test"), domain="zone")
         )
-        await report(leader, 3)
-    await archived(leader, 100)
-    assert await kept(leader).prune_next(wall_clock_ms() + 500 * DAY_MS)
+        await write_reports(leader, 3)
+    await fill_archive(leader, 100)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 500 * DAY_MS)
     shutil.copytree(leader.log.directory.path, tmp_path / "r2" / "archive")
-    standby = Compacting(tmp_path, "r2")
+    standby = CompactingReplica(tmp_path, "r2")
     try:
         await asyncio.wait_for(standby.replica.wait_until_replayed(), DEADLINE_S)
         assert not standby.replica.is_leader
@@ -117,10 +117,10 @@ async def test_audit_watch_reads_pruned_segments_on_the_leader_and_a_standby(
         await standby.stop()
 
 
-async def test_event_log_api_marks_pruned_ranges(leader: Compacting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_log_api_marks_pruned_ranges(leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.eventlog.recent_commits.MAX_RECENT_COMMITS", 1)
-    await archived(leader, 150)
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    await fill_archive(leader, 150)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     api = EventLogMethods(leader.replica)
 
     async def list_oldest_first(resource: str = "") -> list[event_log_pb2.LogEvent]:
@@ -152,24 +152,24 @@ async def test_event_log_api_marks_pruned_ranges(leader: Compacting, monkeypatch
         assert [event for event in matches if event.pruned_count] == expected
 
 
-def on_hold(at: Compacting, domain: str) -> ArchivePruner:
+def on_hold(at: CompactingReplica, domain: str) -> ArchivePruner:
     """Returns a retention with a hold, in a tree in which `region` has the children `zone` and `other`."""
     for name, parent in (("region", ""), ("zone", "region"), ("other", "region")):
         at.replica.state.authority.put(authority_pb2.AuthorityRecord(domain=name, parent=parent))
-    return kept(at, HistorySection(domains=(DomainHistorySection(domain, hold=True),)))
+    return archive_pruner(at, HistorySection(domains=(DomainHistorySection(domain, hold=True),)))
 
 
 @pytest.mark.parametrize(("domain", "removes"), [("zone", False), ("region", False), ("other", True)])
-async def test_hold_retains_all_events_of_its_subtree(leader: Compacting, domain: str, removes: bool) -> None:
-    before = await archived(leader, 150)
+async def test_hold_retains_all_events_of_its_subtree(leader: CompactingReplica, domain: str, removes: bool) -> None:
+    before = await fill_archive(leader, 150)
     assert await on_hold(leader, domain).prune_next(wall_clock_ms() + 500 * DAY_MS) == removes
     assert leader.log.directory.segment_path(before[0]).exists() != removes
 
 
 async def test_hold_on_an_unknown_domain_retains_everything_and_warns_repeatedly(
-    leader: Compacting, caplog: pytest.LogCaptureFixture
+    leader: CompactingReplica, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await archived(leader, 150)
+    await fill_archive(leader, 150)
     retained = on_hold(leader, "zone-typo")
     assert not await retained.prune_next(wall_clock_ms() + 500 * DAY_MS)
     for _ in range(2):
@@ -177,29 +177,29 @@ async def test_hold_on_an_unknown_domain_retains_everything_and_warns_repeatedly
     assert caplog.text.count("unknown domain in history.domains") == 2
 
 
-async def test_replica_on_hold_retains_files_that_others_have_pruned(leader: Compacting) -> None:
-    before = await archived(leader, 150)
+async def test_replica_on_hold_retains_files_that_others_have_pruned(leader: CompactingReplica) -> None:
+    before = await fill_archive(leader, 150)
     directory = leader.log.directory
     run_job(PruningJob(str(directory.path), [file_name(before[0])], [], {}))
-    await look(on_hold(leader, "other"), 500)
+    await run_retention(on_hold(leader, "other"), 500)
     assert leader.log.segments[0].level
     assert directory.segment_path(before[0]).exists()
 
 
-async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(leader: Compacting) -> None:
-    first, *_ = await archived(leader, 150)
+async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(leader: CompactingReplica) -> None:
+    first, *_ = await fill_archive(leader, 150)
     log = leader.log
     offset = first.first + 3
     seen = Witness(log.identity, Head(offset, await log.hash_before(offset), first.nonce))
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     with pytest.raises(HashUnknown):
         await log.hash_before(offset)
     assert await check_continuity(seen, log) is Continuity.SAME
 
 
-async def test_corrupt_pruned_segment_is_reported(leader: Compacting) -> None:
-    await archived(leader, 150)
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+async def test_corrupt_pruned_segment_is_reported(leader: CompactingReplica) -> None:
+    await fill_archive(leader, 150)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     [shortened] = [each for each in leader.log.segments if each.level]
     path = leader.log.directory.segment_path(shortened)
     data = bytearray(path.read_bytes())
@@ -209,44 +209,44 @@ async def test_corrupt_pruned_segment_is_reported(leader: Compacting) -> None:
         await leader.log.read(shortened.first, 1)
 
 
-async def test_files_left_by_a_crash_are_deleted(leader: Compacting, tmp_path: Path) -> None:
-    before = await archived(leader, 150)
+async def test_files_left_by_a_crash_are_deleted(leader: CompactingReplica, tmp_path: Path) -> None:
+    before = await fill_archive(leader, 150)
     file = leader.log.directory.segment_path(before[0])
     copy = file.read_bytes()
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     file.write_bytes(copy)
     assert await leader.log.delete_replaced_segments() == 1
     assert not file.exists()
 
 
-async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compacting:
+async def restart_replica(at: CompactingReplica, directory: Path, limit_bytes: int) -> CompactingReplica:
     """Starts a replica again, with a limit of its log's disk space."""
     await at.stop()
-    again = Compacting(directory, "r1", limit_bytes)
+    again = CompactingReplica(directory, "r1", limit_bytes)
     await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
     await until(lambda: again.replica.is_leader, "leadership")
     return again
 
 
-async def test_log_near_its_size_limit_shortens_retention(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 150)
+async def test_log_near_its_size_limit_shortens_retention(leader: CompactingReplica, tmp_path: Path) -> None:
+    await fill_archive(leader, 150)
     used = await leader.log.measure_storage()
     assert used.store is not None
     used_bytes = used.archive_bytes + used.store.file_bytes - used.store.free_bytes
-    tight = await restarted(leader, tmp_path, int(used_bytes / 0.9))
+    tight = await restart_replica(leader, tmp_path, int(used_bytes / 0.9))
     try:
         before = (await tight.log.measure_storage()).used_fraction
         assert before > retention.DISK_PRESSURE_FRACTION
-        await kept(tight).relieve_disk_pressure(wall_clock_ms())
+        await archive_pruner(tight).relieve_disk_pressure(wall_clock_ms())
         assert (await tight.log.measure_storage()).used_fraction < before
         assert tight.log.segments[0].level
     finally:
         await tight.stop()
 
 
-async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 60)
-    full = await restarted(leader, tmp_path, 1024)
+async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(leader: CompactingReplica, tmp_path: Path) -> None:
+    await fill_archive(leader, 60)
+    full = await restart_replica(leader, tmp_path, 1024)
     try:
         await full.log.measure_storage()
         with pytest.raises(LogUnavailable, match=r"history\.max_gib"):
@@ -255,32 +255,32 @@ async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(leader: Compac
         await full.stop()
 
 
-async def test_nothing_is_pruned_without_a_copy(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 150)
+async def test_nothing_is_pruned_without_a_copy(leader: CompactingReplica, tmp_path: Path) -> None:
+    await fill_archive(leader, 150)
     place = tmp_path / "copies"
-    retained = kept(leader, HistorySection(copies=str(place)))
+    retained = archive_pruner(leader, HistorySection(copies=str(place)))
     place.rmdir()
     place.write_text("not a directory")
     with pytest.raises(LogUnavailable, match="failed to copy"):
         await retained.copy_all()
 
 
-def test_unusable_copy_destination_is_a_configuration_error(leader: Compacting) -> None:
+def test_unusable_copy_destination_is_a_configuration_error(leader: CompactingReplica) -> None:
     with pytest.raises(ConfigError, match=r"history\.copies"):
-        kept(leader, HistorySection(copies="gopher://archive"))
+        archive_pruner(leader, HistorySection(copies="gopher://archive"))
 
 
-async def test_newly_archived_commits_are_copied_before_pruning(leader: Compacting, tmp_path: Path) -> None:
-    retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
+async def test_newly_archived_commits_are_copied_before_pruning(leader: CompactingReplica, tmp_path: Path) -> None:
+    retained = archive_pruner(leader, HistorySection(copies=str(tmp_path / "copies")))
     await retained.copy_all()
-    first, *_ = await archived(leader, 150)
+    first, *_ = await fill_archive(leader, 150)
     assert await retained.prune_next(wall_clock_ms() + 31 * DAY_MS)
     assert (tmp_path / "copies" / file_name(first)).exists()
 
 
-async def test_corrupt_segment_is_copied_once_repaired(leader: Compacting, tmp_path: Path) -> None:
-    first, *_ = await archived(leader, 150)
-    retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
+async def test_corrupt_segment_is_copied_once_repaired(leader: CompactingReplica, tmp_path: Path) -> None:
+    first, *_ = await fill_archive(leader, 150)
+    retained = archive_pruner(leader, HistorySection(copies=str(tmp_path / "copies")))
     file = leader.log.directory.segment_path(first)
     intact = file.read_bytes()
     file.write_bytes(intact[:-1])
@@ -291,8 +291,8 @@ async def test_corrupt_segment_is_copied_once_repaired(leader: Compacting, tmp_p
     assert (tmp_path / "copies" / file.name).read_bytes() == intact
 
 
-async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(leader: Compacting) -> None:
-    await archived(leader, 150)
+async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(leader: CompactingReplica) -> None:
+    await fill_archive(leader, 150)
     log = leader.log
     for count in (1, 1, 2):
         names = [file_name(each) for each in log.segments[:count]]
@@ -301,11 +301,13 @@ async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 
 
-async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(leader: Compacting, tmp_path: Path) -> None:
-    await archived(leader, 60)
-    full = await restarted(leader, tmp_path, 1024)
+async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(
+    leader: CompactingReplica, tmp_path: Path
+) -> None:
+    await fill_archive(leader, 60)
+    full = await restart_replica(leader, tmp_path, 1024)
     try:
-        retained = kept(full)
+        retained = archive_pruner(full)
         await retained.relieve_disk_pressure(wall_clock_ms())
         before = list(full.log.segments)
         await retained.relieve_disk_pressure(wall_clock_ms())
@@ -314,18 +316,18 @@ async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(leader: Co
         await full.stop()
 
 
-async def test_a_full_log_on_hold_keeps_its_complete_segments(leader: Compacting, tmp_path: Path) -> None:
-    before = await archived(leader, 60)
-    full = await restarted(leader, tmp_path, 1024)
+async def test_a_full_log_on_hold_keeps_its_complete_segments(leader: CompactingReplica, tmp_path: Path) -> None:
+    before = await fill_archive(leader, 60)
+    full = await restart_replica(leader, tmp_path, 1024)
     try:
-        await kept(full, HistorySection(hold=True)).relieve_disk_pressure(wall_clock_ms())
+        await archive_pruner(full, HistorySection(hold=True)).relieve_disk_pressure(wall_clock_ms())
         assert full.log.trimmed_segments() == before
     finally:
         await full.stop()
 
 
 async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a large log, what is left of a segment is too much to be joined with the next one.
     monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
@@ -334,38 +336,38 @@ async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
         await leader.replica.journal().submit(
             lambda p, spec=spec: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="u")  # type: ignore[misc]
         )
-    await archived(leader, 0)
+    await fill_archive(leader, 0)
     sizes = []
     for days in (31, 401):
-        while await kept(leader).prune_next(wall_clock_ms() + days * DAY_MS):
+        while await archive_pruner(leader).prune_next(wall_clock_ms() + days * DAY_MS):
             pass
         sizes.append((await leader.log.measure_storage()).archived_commit_bytes)
     assert sizes[1] < sizes[0] - 2 * SEGMENT_BYTES
 
 
-async def test_disk_usage_is_known_after_another_replica_prunes_the_archive(leader: Compacting) -> None:
-    await archived(leader, 150)
+async def test_disk_usage_is_known_after_another_replica_prunes_the_archive(leader: CompactingReplica) -> None:
+    await fill_archive(leader, 150)
     other = ArchivedLog(leader.stored_log, leader.log.directory)
     await other.open(leader.replica.log_nonce)
-    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     assert await other.measure_storage() == await leader.log.measure_storage()
 
 
-async def test_replicas_prune_a_shared_archive_one_at_a_time(leader: Compacting) -> None:
-    await archived(leader, 60)
+async def test_replicas_prune_a_shared_archive_one_at_a_time(leader: CompactingReplica) -> None:
+    await fill_archive(leader, 60)
     other = leader.log.directory.try_lock()
     assert other is not None
     with other:
-        await look(kept(leader), 31)
+        await run_retention(archive_pruner(leader), 31)
         assert not leader.log.segments[0].level
-    await look(kept(leader), 31)
+    await run_retention(archive_pruner(leader), 31)
     assert leader.log.segments[0].level
 
 
 async def test_pruning_releases_its_lock_if_it_is_cancelled_while_locking(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await archived(leader, 60)
+    await fill_archive(leader, 60)
     loop, lock = asyncio.get_running_loop(), leader.log.directory.try_lock()
     assert lock is not None
 
@@ -374,7 +376,7 @@ async def test_pruning_releases_its_lock_if_it_is_cancelled_while_locking(
         return lock
 
     monkeypatch.setattr(type(leader.log.directory), "try_lock", cancel_and_lock)
-    pruning = asyncio.create_task(look(kept(leader), 31))
+    pruning = asyncio.create_task(run_retention(archive_pruner(leader), 31))
     await asyncio.wait([pruning])
     await Clock.running().idle()
 
@@ -382,9 +384,9 @@ async def test_pruning_releases_its_lock_if_it_is_cancelled_while_locking(
     assert lock.closed
 
 
-async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Compacting) -> None:
-    before = await archived(leader, 150)
-    retained = kept(leader)
+async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: CompactingReplica) -> None:
+    before = await fill_archive(leader, 150)
+    retained = archive_pruner(leader)
     for day in range(8):
         await retained.run_once(wall_clock_ms() + (3650 + day) * DAY_MS, day * DAY_MS)
     assert leader.log.trimmed_segments() == before
@@ -392,37 +394,37 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Co
 
 @pytest.mark.parametrize("days", [31, 500])
 async def test_lifting_a_hold_frees_its_events_in_pruned_segments(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
     monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
-    before = await archived(leader, 150)
+    before = await fill_archive(leader, 150)
     held = on_hold(leader, "zone")
     # Segments are only shortened if some domain is not on hold.
     streams = leader.replica.state.streams
     stream = next(iter(streams))
     with monkeypatch.context() as patch:
         patch.setitem(streams, stream._replace(domain="other"), streams[stream])
-        await look(held, days)
+        await run_retention(held, days)
     assert leader.log.segments[0].level >= retention.MAX_EARLY_PRUNING_LEVEL
     assert leader.log.segments[0].commit_bytes > before[0].commit_bytes / 2
 
-    lifted = kept(leader)
+    lifted = archive_pruner(leader)
     with leader.log.directory.try_lock() or nullcontext():
-        await look(lifted, 0)  # Only starts its clock.
+        await run_retention(lifted, 0)  # Only starts its clock.
     await lifted.run_once(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
     freed = list(leader.log.segments)
     assert (
         sum(each.commit_bytes for each in freed if each.end <= before[2].end)
         < sum(each.commit_bytes for each in before[:3]) / 2
     )
-    await look(kept(leader), days)
+    await run_retention(archive_pruner(leader), days)
     assert leader.log.segments == freed
 
 
 async def test_temporary_file_of_a_killed_writer_is_counted_and_later_deleted(
-    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, *_ = await archived(leader, 60)
+    first, *_ = await fill_archive(leader, 60)
     directory, used_bytes = leader.log.directory, (await leader.log.measure_storage()).archive_bytes
     files = set(directory.path.iterdir())
     with monkeypatch.context() as killed:
@@ -431,9 +433,9 @@ async def test_temporary_file_of_a_killed_writer_is_counted_and_later_deleted(
         directory.add(directory.read_file(first))
     [draft] = set(directory.path.iterdir()) - files
 
-    await look(kept(leader), 0)
+    await run_retention(archive_pruner(leader), 0)
     assert (await leader.log.measure_storage()).archive_bytes == used_bytes + draft.stat().st_size
     os.utime(draft, (0, 0))
-    await look(kept(leader), 0)
+    await run_retention(archive_pruner(leader), 0)
     assert not draft.exists()
     assert (await leader.log.measure_storage()).archive_bytes == used_bytes

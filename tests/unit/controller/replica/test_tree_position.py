@@ -13,16 +13,16 @@ from controller.replica.tree_position import FILE_NAME, position_problems
 from federation.state.name_collisions import find_domains_with_collision
 from souverix.v1 import domain_pb2
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 CURE = "souverixctl federation move"
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """A running zone below region a, and a second region."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
@@ -30,7 +30,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def test_zone_configured_with_a_different_parent_does_not_start(tree: Tree) -> None:
+async def test_zone_configured_with_a_different_parent_does_not_start(tree: ControllerTree) -> None:
     zone, b = tree["zone"], tree["b"]
     await until((zone.directory / FILE_NAME).exists, "the noted position")
     await zone.stop()
@@ -52,7 +52,7 @@ async def test_zone_configured_with_a_different_parent_does_not_start(tree: Tree
     assert "global" in reply.receipt.durable_at
 
 
-async def test_region_that_registers_another_regions_zone_is_notified_and_stays_connected(tree: Tree) -> None:
+async def test_region_that_registers_another_regions_zone_is_notified_and_stays_connected(tree: ControllerTree) -> None:
     request = domain_pb2.RegisterChildRequest(domain_id="zone", public_key=tree["zone"].signer.public_key)
     await tree["b"].api.register_child(request, as_caller())
     await until(lambda: find_domains_with_collision(tree["b"].state, "domains/zone"), "the name clash")

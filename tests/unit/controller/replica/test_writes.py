@@ -33,7 +33,7 @@ from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
 from tests.support.fakes.federation_fixture import MemoryController, root_controller
-from tests.unit.controller.gated_log import GatedLog, Stands
+from tests.unit.controller.gated_log import CommitStored, GatedLog
 
 METHOD = "/souverix.v1.PolicyService/UpdatePolicy"
 MAY_WRITE_POLICIES = authority_pb2.Autonomy(can_modify_policies=True)
@@ -66,7 +66,7 @@ class Link:
         return b"their response"
 
 
-class Bench:
+class WriteHarness:
     """The write path of region-a's controller; edge-a1 below it has a controller of its own, edge-a2 none."""
 
     def __init__(self, log: GatedLog) -> None:
@@ -153,10 +153,10 @@ class Bench:
 
 
 @pytest.fixture
-async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+async def bench(tmp_path: Path) -> AsyncIterator[WriteHarness]:
     log = GatedLog(tmp_path / "log.sqlite")
     await log.open(bytes(16))
-    made = Bench(log)
+    made = WriteHarness(log)
     await made.start()
     yield made
     log.gate.set()
@@ -168,7 +168,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 # A write made here.
 
 
-async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: Bench) -> None:
+async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: WriteHarness) -> None:
     receipt = await bench.receipt(bench.call())
     assert (receipt.domain, receipt.controller, receipt.incarnation) == ("region-a", "region-a-control", "1")
     assert receipt.commit_offset == bench.state.next_offset - 1
@@ -178,14 +178,14 @@ async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: Be
     assert bench.versions() == ["v1"]
 
 
-async def test_event_carries_the_callers_principal_and_request(bench: Bench) -> None:
+async def test_event_carries_the_callers_principal_and_request(bench: WriteHarness) -> None:
     await bench.receipt(bench.call(request_id="r1"))
     write = bench.state.winner(Key("region-a", "policies/p1", POLICY))
     assert write is not None
     assert (write.principal, write.request_id) == ("user:alice", "r1")
 
 
-async def test_write_and_audit_entry_share_one_commit(bench: Bench) -> None:
+async def test_write_and_audit_entry_share_one_commit(bench: WriteHarness) -> None:
     receipt = await bench.receipt(bench.call(request_id="r1"))
     [record] = bench.audited()
     assert (record.principal, record.source) == ("user:alice", "ipv4:127.0.0.1:9")
@@ -196,20 +196,20 @@ async def test_write_and_audit_entry_share_one_commit(bench: Bench) -> None:
     assert bench.state.streams[item.stream].index.find_offset(1) == receipt.commit_offset
 
 
-async def test_subtree_write_is_audited_in_the_affected_domain(bench: Bench) -> None:
+async def test_subtree_write_is_audited_in_the_affected_domain(bench: WriteHarness) -> None:
     bench.link.up = set()
     await bench.receipt(bench.call(domain="edge-a1"))
     [item] = bench.state.audits
     assert item.stream.domain == "edge-a1"
 
 
-async def test_each_write_in_a_shared_commit_has_an_audit_entry(bench: Bench) -> None:
+async def test_each_write_in_a_shared_commit_has_an_audit_entry(bench: WriteHarness) -> None:
     calls = [bench.call(policy=f"p{n}") for n in range(20)]
     await asyncio.gather(*(bench.writer.execute(call) for call in calls))
     assert sorted(record.resource for record in bench.audited()) == sorted(call.resource for call in calls)
 
 
-async def test_rejected_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
+async def test_rejected_write_changes_nothing_and_is_not_audited_as_allowed(bench: WriteHarness) -> None:
     def refuse(context: WriteContext) -> None:
         context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec(version="no"))
         raise EtagMismatch("read again")
@@ -220,7 +220,7 @@ async def test_rejected_write_changes_nothing_and_is_not_audited_as_allowed(benc
     assert (bench.versions(), bench.audited(), bench.state.next_offset) == ([], [], before)
 
 
-async def test_validate_only_writes_nothing(bench: Bench) -> None:
+async def test_validate_only_writes_nothing(bench: WriteHarness) -> None:
     before = bench.state.next_offset
     receipt = await bench.receipt(bench.call(validate_only=True, request_id="r1"))
     assert (bench.versions(), bench.audited(), bench.state.next_offset) == ([], [], before)
@@ -228,28 +228,28 @@ async def test_validate_only_writes_nothing(bench: Bench) -> None:
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 
-async def test_standby_rejects_writes(bench: Bench) -> None:
+async def test_standby_rejects_writes(bench: WriteHarness) -> None:
     journal, bench.journal = bench.journal, None
     with pytest.raises(JournalClosed):
         await bench.writer.execute(bench.call())
     bench.journal = journal
 
 
-async def test_failed_append_is_reported_and_leaves_no_trace(bench: Bench) -> None:
-    bench.log.failures.append((LogUnavailable("away"), Stands.NOT_WRITTEN))
+async def test_failed_append_is_reported_and_leaves_no_trace(bench: WriteHarness) -> None:
+    bench.log.failures.append((LogUnavailable("away"), CommitStored.NOT_WRITTEN))
     with pytest.raises(LogUnavailable):
         await bench.writer.execute(bench.call(request_id="r1"))
     assert bench.versions() == []
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 
-async def test_unknown_outcome_is_never_reported_as_a_failure(bench: Bench) -> None:
-    bench.log.failures.append((OutcomeUnknown("no answer"), Stands.WRITTEN))
+async def test_unknown_outcome_is_never_reported_as_a_failure(bench: WriteHarness) -> None:
+    bench.log.failures.append((OutcomeUnknown("no answer"), CommitStored.WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await bench.writer.execute(bench.call(request_id="r1"))
 
 
-async def test_overlong_request_id_is_rejected(bench: Bench) -> None:
+async def test_overlong_request_id_is_rejected(bench: WriteHarness) -> None:
     with pytest.raises(InvalidWrite, match="request_id"):
         await bench.writer.execute(bench.call(request_id="x" * (MAX_REQUEST_ID_BYTES + 1)))
 
@@ -257,7 +257,7 @@ async def test_overlong_request_id_is_rejected(bench: Bench) -> None:
 # Repeats.
 
 
-async def test_retried_request_executes_once_and_returns_the_original_result(bench: Bench) -> None:
+async def test_retried_request_executes_once_and_returns_the_original_result(bench: WriteHarness) -> None:
     first = await bench.receipt(bench.call("v1", request_id="r1"))
     again = await bench.receipt(bench.call("v2", request_id="r1"))
     assert again.repeated_request
@@ -267,7 +267,7 @@ async def test_retried_request_executes_once_and_returns_the_original_result(ben
     assert len(bench.audited()) == 1
 
 
-async def test_request_retried_within_one_commit_executes_once(bench: Bench) -> None:
+async def test_request_retried_within_one_commit_executes_once(bench: WriteHarness) -> None:
     calls = [bench.call(f"v{n}", request_id="r1") for n in range(3)]
     receipts = await asyncio.gather(*(bench.receipt(call) for call in calls))
     assert [r.repeated_request for r in receipts] == [False, True, True]
@@ -276,7 +276,7 @@ async def test_request_retried_within_one_commit_executes_once(bench: Bench) -> 
     assert bench.versions() == ["v0"]
 
 
-async def test_retry_of_a_rejected_write_is_a_new_request(bench: Bench) -> None:
+async def test_retry_of_a_rejected_write_is_a_new_request(bench: WriteHarness) -> None:
     def refuse(_: WriteContext) -> None:
         raise EtagMismatch("read again")
 
@@ -285,7 +285,7 @@ async def test_retry_of_a_rejected_write_is_a_new_request(bench: Bench) -> None:
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 
-async def test_two_principals_may_use_one_request_id(bench: Bench) -> None:
+async def test_two_principals_may_use_one_request_id(bench: WriteHarness) -> None:
     await bench.receipt(bench.call("v1", request_id="r1"))
     other = await bench.receipt(bench.call("v2", request_id="r1", principal="user:bob"))
     assert not other.repeated_request
@@ -293,20 +293,20 @@ async def test_two_principals_may_use_one_request_id(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("policy", ["p2", "p", "p11"])
-async def test_request_id_reused_for_a_different_request_is_rejected(bench: Bench, policy: str) -> None:
+async def test_request_id_reused_for_a_different_request_is_rejected(bench: WriteHarness, policy: str) -> None:
     await bench.receipt(bench.call(request_id="r1"))
     with pytest.raises(RequestIdReused) as refused:
         await bench.writer.execute(bench.call(policy=policy, request_id="r1"))
     assert refused.value.metadata == {"request_id": "r1"}
 
 
-async def test_writes_without_a_request_id_are_never_deduplicated(bench: Bench) -> None:
+async def test_writes_without_a_request_id_are_never_deduplicated(bench: WriteHarness) -> None:
     await bench.receipt(bench.call("v1"))
     assert not (await bench.receipt(bench.call("v2"))).repeated_request
     assert bench.versions() == ["v2"]
 
 
-async def test_retry_is_durable_only_where_all_its_events_are(bench: Bench) -> None:
+async def test_retry_is_durable_only_where_all_its_events_are(bench: WriteHarness) -> None:
     def two_lanes(context: WriteContext) -> None:
         context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec())
         context.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec())
@@ -325,7 +325,7 @@ async def test_retry_is_durable_only_where_all_its_events_are(bench: Bench) -> N
 # Durability.
 
 
-async def test_caller_can_wait_for_upstream_durability(bench: Bench) -> None:
+async def test_caller_can_wait_for_upstream_durability(bench: WriteHarness) -> None:
     stream = StreamId("region-a", bench.region.identity.origin, Lane.CONTROL)
     writing = asyncio.ensure_future(bench.receipt(bench.call(durable_at="global")))
     await asyncio.sleep(0)
@@ -336,13 +336,13 @@ async def test_caller_can_wait_for_upstream_durability(bench: Bench) -> None:
     assert list((await asyncio.wait_for(writing, 60)).durable_at) == ["region-a", "global"]
 
 
-async def test_level_that_is_not_reached_in_time_is_missing_from_the_receipt(bench: Bench) -> None:
+async def test_level_that_is_not_reached_in_time_is_missing_from_the_receipt(bench: WriteHarness) -> None:
     receipt = await bench.receipt(bench.call(durable_at="global", remaining_s=0.02))
     assert list(receipt.durable_at) == ["region-a"]
     assert bench.versions() == ["v1"]
 
 
-async def test_durability_level_outside_the_path_is_rejected_before_writing(bench: Bench) -> None:
+async def test_durability_level_outside_the_path_is_rejected_before_writing(bench: WriteHarness) -> None:
     with pytest.raises(InvalidWrite, match="region-a, global"):
         await bench.writer.execute(bench.call(durable_at="edge-a1"))
     assert bench.versions() == []
@@ -351,7 +351,7 @@ async def test_durability_level_outside_the_path_is_rejected_before_writing(benc
 # Authority.
 
 
-async def test_write_to_a_remote_domain_is_forwarded_while_the_link_is_up(bench: Bench) -> None:
+async def test_write_to_a_remote_domain_is_forwarded_while_the_link_is_up(bench: WriteHarness) -> None:
     bench.link.up = {"edge-a1-control"}
     call = bench.call(domain="edge-a1", request_id="r1")
     forwarded = await bench.writer.execute(call)
@@ -362,14 +362,14 @@ async def test_write_to_a_remote_domain_is_forwarded_while_the_link_is_up(bench:
     assert (bench.versions("edge-a1"), bench.audited()) == ([], [])
 
 
-async def test_rejection_by_the_master_of_record_is_returned_to_the_caller(bench: Bench) -> None:
+async def test_rejection_by_the_master_of_record_is_returned_to_the_caller(bench: WriteHarness) -> None:
     bench.link.up = {"edge-a1-control"}
     bench.link.failure = ForwardedStatus(grpc.StatusCode.ABORTED.value[0], "read again", b"")
     with pytest.raises(ForwardedStatus, match="read again"):
         await bench.writer.execute(bench.call(domain="edge-a1"))
 
 
-async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(bench: Bench) -> None:
+async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(bench: WriteHarness) -> None:
     receipt = await bench.receipt(bench.call(domain="edge-a1"))
     assert receipt.unconfirmed
     [write] = bench.state.siblings(Key("edge-a1", "policies/p1", POLICY))
@@ -381,7 +381,7 @@ def set_a_version(context: WriteContext) -> None:
     check_autonomy(context, VERSIONS, "edge-a1")
 
 
-async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: Bench) -> None:
+async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: WriteHarness) -> None:
     """The writer's own flags count, not those of the domain in which it writes."""
     assert bench.state.authority.records["edge-a1"].autonomy.can_deploy_versions
     with pytest.raises(AuthorityError) as refused:
@@ -392,12 +392,12 @@ async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: Be
     assert bench.versions("edge-a1") == []
 
 
-async def test_write_that_needs_no_authority_executes_locally(bench: Bench) -> None:
+async def test_write_that_needs_no_authority_executes_locally(bench: WriteHarness) -> None:
     receipt = await bench.receipt(bench.call(domain="edge-a1", needs_authority=False))
     assert not receipt.unconfirmed
 
 
-async def test_forwarder_is_trusted_only_within_its_subtree(bench: Bench) -> None:
+async def test_forwarder_is_trusted_only_within_its_subtree(bench: WriteHarness) -> None:
     with pytest.raises(DomainOutOfScope, match="edge-a1-control cannot forward"):
         await bench.writer.execute(bench.call(via=("edge-a1-control",)))
     with pytest.raises(DomainOutOfScope, match="nobody cannot forward"):
@@ -412,7 +412,9 @@ REFUSED = ForwardedStatus(grpc.StatusCode.ABORTED.value[0], "refused", b"")
 
 
 @pytest.mark.parametrize("failure", [UNKNOWN, UNKNOWN_FURTHER_ON])
-async def test_forwarded_write_with_unknown_outcome_never_executes_locally(bench: Bench, failure: Exception) -> None:
+async def test_forwarded_write_with_unknown_outcome_never_executes_locally(
+    bench: WriteHarness, failure: Exception
+) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
     call = bench.call(domain="edge-a1", request_id="r1")
     with pytest.raises(type(failure)):
@@ -431,7 +433,9 @@ async def test_forwarded_write_with_unknown_outcome_never_executes_locally(bench
 
 
 @pytest.mark.parametrize("failure", [NOT_SENT, REFUSED])
-async def test_write_known_not_to_have_executed_remotely_may_execute_locally(bench: Bench, failure: Exception) -> None:
+async def test_write_known_not_to_have_executed_remotely_may_execute_locally(
+    bench: WriteHarness, failure: Exception
+) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
     call = bench.call(domain="edge-a1", request_id="r1")
     with pytest.raises(type(failure)):
@@ -440,7 +444,7 @@ async def test_write_known_not_to_have_executed_remotely_may_execute_locally(ben
     assert (await bench.receipt(call)).unconfirmed
 
 
-async def test_write_executes_under_autonomy_if_a_later_hop_is_down(bench: Bench) -> None:
+async def test_write_executes_under_autonomy_if_a_later_hop_is_down(bench: WriteHarness) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, NoRoute("edge-a1-control", "between")
     receipt = await bench.receipt(bench.call(domain="edge-a1", request_id="r1"))
     assert receipt.unconfirmed
@@ -450,7 +454,7 @@ async def test_write_executes_under_autonomy_if_a_later_hop_is_down(bench: Bench
     assert refused.value.metadata["master_of_record"] == "edge-a1-control"
 
 
-async def test_undelivered_retry_does_not_clear_an_earlier_unknown_outcome(bench: Bench) -> None:
+async def test_undelivered_retry_does_not_clear_an_earlier_unknown_outcome(bench: WriteHarness) -> None:
     call = bench.call(domain="edge-a1", request_id="r1")
     bench.link.up, bench.link.failure = {"edge-a1-control"}, UNKNOWN
     with pytest.raises(ServiceError):

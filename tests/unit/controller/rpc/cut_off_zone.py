@@ -15,7 +15,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 ZONE = "zone-a"
@@ -27,7 +27,7 @@ READER, ROOT_OPERATOR = as_caller("user:reader"), as_caller("user:root-operator"
 FLEET_ADMIN = as_caller("user:root")
 
 
-def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
+def role_binding_spec(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
     return access_pb2.RoleBindingSpec(role=role.value, members=members)  # type: ignore[arg-type]
 
 
@@ -42,7 +42,7 @@ async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = Fal
     )
 
 
-class CutOffZone:
+class PartitionedZone:
     """The zone's controller `here`, and the root's controller `top`."""
 
     def __init__(self, top: Controller, here: Controller) -> None:
@@ -72,12 +72,14 @@ class CutOffZone:
 
 
 @contextlib.asynccontextmanager
-async def cut_off_zone(directory: Path, autonomy: authority_pb2.Autonomy | None = None) -> AsyncIterator[CutOffZone]:
-    async with federation_in(directory) as federation:
+async def run_partitioned_zone(
+    directory: Path, autonomy: authority_pb2.Autonomy | None = None
+) -> AsyncIterator[PartitionedZone]:
+    async with run_unlinked_federation(directory) as federation:
         top = await federation.start_root()
         here = await federation.start_below(top, "zone-a-control", ZONE, autonomy=autonomy)
         await top.receive_from(here)
-        zone = CutOffZone(top, here)
+        zone = PartitionedZone(top, here)
         for domain, role, members in (
             (ZONE, Role.OPERATOR, (OPERATOR, READER)),
             (ZONE, Role.DOMAIN_ADMIN, (ADMIN,)),
@@ -86,6 +88,6 @@ async def cut_off_zone(directory: Path, autonomy: authority_pb2.Autonomy | None 
             (ROOT, Role.FLEET_ADMIN, (FLEET_ADMIN,)),
         ):
             key = Key(domain, f"bindings/{role.label}", ROLE_BINDING)
-            await zone.declare(key, binding(role, *(each.principal for each in members)))
+            await zone.declare(key, role_binding_spec(role, *(each.principal for each in members)))
         top.replica.authorizer.enforced = here.replica.authorizer.enforced = True
         yield zone

@@ -12,7 +12,7 @@ from controller.config.sections import AccessSection
 from federation.events.identifiers import Key
 from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S
 
 OURS, THEIRS = "ours", "theirs"
@@ -22,7 +22,7 @@ ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),), "timeout": DE
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),), "timeout": DEADLINE_S}
 
 
-async def start_enforcing(tree: Tree) -> None:
+async def start_with_rbac(tree: ControllerTree) -> None:
     """Starts all controllers with roles enforced."""
     for place in tree.places.values():
         place.config = dataclasses.replace(place.config, access=AccessSection("enforce", ("user:admin",)))
@@ -40,19 +40,19 @@ async def create_node(place: Controller, domain: str, node: str) -> None:
     await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node), **ADMIN)
 
 
-async def record(place: Controller, key: Key, body: Any) -> None:
+async def write_record(place: Controller, key: Key, body: Any) -> None:
     """Commits a fact that no method writes, such as a report."""
     await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
 
 
 @contextlib.asynccontextmanager
-async def neighbours(directory: Path) -> AsyncIterator[Controller]:
+async def serve_sibling_domains(directory: Path) -> AsyncIterator[Controller]:
     """Runs the root's controller. `OURS` has the node "own", and `THEIRS` the node "foreign" and a controller."""
-    async with tree_in(directory) as tree:
+    async with run_controller_tree(directory) as tree:
         top = tree.add("global")
         tree.add(THEIRS, "global", master=top.name)
         del tree.places[THEIRS]  # It is declared, but never runs.
-        await start_enforcing(tree)
+        await start_with_rbac(tree)
         creation = domain_pb2.CreateDomainRequest(domain_id=OURS)
         creation.spec.parent = "global"
         await top.stub.CreateDomain(creation, **ADMIN)

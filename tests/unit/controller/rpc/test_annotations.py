@@ -21,7 +21,7 @@ from souverix.trust.documents import sha256_digest
 from tests.unit.controller.features.audit.auditor import METHODS, READS, Auditor
 from tests.unit.controller.field_behavior import check_required
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
 DIGEST = sha256_digest(SBOM)
@@ -113,7 +113,7 @@ async def read(controller: Controller, method: str, request: Any) -> None:
 
 
 async def test_reads_need_exactly_their_required_fields_and_write_nothing(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
         root = await federation.start_root()
         await federation.start_below(root, "zone-control", "zone")
@@ -155,7 +155,7 @@ async def test_required_fields_of_optional_messages(tmp_path: Path) -> None:
         "digest": DIGEST,
         "platforms": [image],
     }
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
         check = Auditor((await federation.start_root()).stub).call
 

@@ -24,9 +24,9 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.unit.controller.features.rollouts.two_people import version_of
+from tests.unit.controller.features.rollouts.two_people import assigned_version
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
 ZONE, PARENT = "zone", "global-control"
@@ -38,7 +38,7 @@ APPLY_DOCUMENT = {"components": {"app": {"document": {"level": "debug"}}}}
 Call = tuple[str, str, dict[str, Any]]
 
 
-def desired(**fields: Any) -> dict[str, Any]:
+def desired_state_fields(**fields: Any) -> dict[str, Any]:
     return {"node": {"name": "nodes/n1", "desired_state": fields}}
 
 
@@ -63,7 +63,7 @@ def transition(name: str, **details: str) -> Call:
     return "node", "TransitionNode", fields | details
 
 
-def binding(binding_id: str) -> Call:
+def create_binding_call(binding_id: str) -> Call:
     spec = {"role": "ROLE_VIEWER", "members": ["user:bob"]}
     return ("access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec})
 
@@ -80,14 +80,14 @@ BEFORE: list[Call] = [
     policy("canary", components=app("3.0"), priority=3, tags=["canary"]),
     policy("r", components=app("1.5"), tags=["none"], strategy={}),
     ("policy", "UpdatePolicy", {"policy": {"name": ROLLOUT, "spec": V2}}),
-    binding("bob"),
+    create_binding_call("bob"),
 ]
 
 #: Calls, each with the flag that it needs.
 NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, policy("p", **V2)),
     (VERSIONS, ("policy", "DeletePolicy", {"name": f"domains/{ZONE}/policies/base"})),
-    (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+    (VERSIONS, ("node", "UpdateNode", desired_state_fields(**V2))),
     (VERSIONS, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["canary"]}}})),
     (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
@@ -95,10 +95,10 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, order("RETRY")),
     (VERSIONS, order("RESUME")),
     (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
-    (POLICIES, ("node", "UpdateNode", desired(components=app(configuration={"level": "debug"})))),
+    (POLICIES, ("node", "UpdateNode", desired_state_fields(components=app(configuration={"level": "debug"})))),
     (POLICIES, command(apply_config=APPLY_DOCUMENT)),
     (POLICIES, job(apply_config=APPLY_DOCUMENT)),
-    (POLICIES, binding("more")),
+    (POLICIES, create_binding_call("more")),
     (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
     (OPERATE, transition("DEGRADE")),
@@ -141,7 +141,7 @@ class Pair:
 
 @contextlib.asynccontextmanager
 async def pair_in(directory: Path) -> AsyncIterator[Pair]:
-    async with federation_in(directory) as federation:
+    async with run_unlinked_federation(directory) as federation:
         federation.features = FEATURES
         top = await federation.start_root()
         here = await federation.start_below(top, "zone-control", ZONE)
@@ -171,7 +171,7 @@ async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unre
 
 async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
     for flag, what in (
-        (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+        (VERSIONS, ("node", "UpdateNode", desired_state_fields(**V2))),
         (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
     ):
@@ -264,4 +264,4 @@ async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> No
             await here.clock.advance(seconds=3)
 
         assert is_autonomy_restricted(here.replica)
-        assert sorted(version_of(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]
+        assert sorted(assigned_version(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]

@@ -23,13 +23,13 @@ from controller.rpc.calls import ANONYMOUS, REJECTIONS_BURST, CallInterceptor, R
 from federation.errors import DomainOutOfScope, NotFound
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S, until
 
 
 @dataclass
-class Scripted:
+class ScriptedService:
     """A service whose methods do what a test says."""
 
     raises: Exception | None = None
@@ -68,10 +68,10 @@ REQUEST = policy_pb2.GetPolicyRequest(name="x")
 
 
 @dataclass
-class Calling:
+class CallHarness:
     """A channel to a scripted service behind the interceptor of a real controller."""
 
-    service: Scripted
+    service: ScriptedService
     channel: grpc.aio.Channel
     served: Controller
 
@@ -90,8 +90,8 @@ class Calling:
 
 
 @pytest.fixture
-async def calling(root: Controller) -> AsyncIterator[Calling]:
-    service = Scripted()
+async def harness(root: Controller) -> AsyncIterator[CallHarness]:
+    service = ScriptedService()
     parse = policy_pb2.GetPolicyRequest.FromString
     serialise = policy_pb2.GetPolicyResponse.SerializeToString
     unary = grpc.unary_unary_rpc_method_handler(service.unary, parse, serialise)
@@ -109,7 +109,7 @@ async def calling(root: Controller) -> AsyncIterator[Calling]:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        yield Calling(service, channel, root)
+        yield CallHarness(service, channel, root)
     await server.stop(None)
 
 
@@ -118,11 +118,11 @@ async def _last(call: Any) -> Any:
     return [answer async for answer in call][-1]
 
 
-async def test_unnamed_caller_is_anonymous_and_a_claimed_name_is_trusted(calling: Calling) -> None:
-    await calling.unary()
-    await calling.unary(metadata=(("souverix-principal", "user:alice"),))
-    assert [c.principal for c in calling.service.callers] == [ANONYMOUS, "user:alice"]
-    caller = calling.service.callers[1]
+async def test_unnamed_caller_is_anonymous_and_a_claimed_name_is_trusted(harness: CallHarness) -> None:
+    await harness.unary()
+    await harness.unary(metadata=(("souverix-principal", "user:alice"),))
+    assert [c.principal for c in harness.service.callers] == [ANONYMOUS, "user:alice"]
+    caller = harness.service.callers[1]
     assert "127.0.0.1" in caller.source
     assert caller.remaining_s is not None
     assert 0 < caller.remaining_s < 2 * DEADLINE_S
@@ -130,78 +130,78 @@ async def test_unnamed_caller_is_anonymous_and_a_claimed_name_is_trusted(calling
 
 
 @pytest.mark.parametrize("principal", ["alice", "user:", "user:a b", "User:x", "user:" + "x" * 129])
-async def test_invalid_principal_is_rejected(calling: Calling, principal: str) -> None:
+async def test_invalid_principal_is_rejected(harness: CallHarness, principal: str) -> None:
     metadata = (("souverix-principal", principal),)
-    code, info, message = await refusal(calling.unary(metadata=metadata))
+    code, info, message = await expect_rpc_error(harness.unary(metadata=metadata))
     assert code is grpc.StatusCode.UNAUTHENTICATED
     assert info.reason == "PRINCIPAL_MALFORMED"
     assert "souverix-principal" in message
 
 
-async def test_malformed_request_is_rejected_before_the_handler(calling: Calling) -> None:
-    code, info, _ = await refusal(calling.unary(request=b"\xff\xff\xff"))
+async def test_malformed_request_is_rejected_before_the_handler(harness: CallHarness) -> None:
+    code, info, _ = await expect_rpc_error(harness.unary(request=b"\xff\xff\xff"))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.reason == "MALFORMED"
-    assert not calling.service.callers
+    assert not harness.service.callers
 
 
-async def test_malformed_frame_closes_its_stream_with_a_reason(calling: Calling) -> None:
-    frames: Any = calling.channel.stream_stream("/test.Service/Talk")
+async def test_malformed_frame_closes_its_stream_with_a_reason(harness: CallHarness) -> None:
+    frames: Any = harness.channel.stream_stream("/test.Service/Talk")
     good = REQUEST.SerializeToString()
-    code, info, _ = await refusal(_last(frames(iter([good, b"\xff\xff"]), timeout=DEADLINE_S)))
+    code, info, _ = await expect_rpc_error(_last(frames(iter([good, b"\xff\xff"]), timeout=DEADLINE_S)))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.reason == "MALFORMED"
 
 
-async def test_invalid_timestamp_is_rejected_before_the_handler(calling: Calling) -> None:
+async def test_invalid_timestamp_is_rejected_before_the_handler(harness: CallHarness) -> None:
     request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
     request.start_time.nanos = -1
-    call: Any = calling.channel.unary_unary("/test.Service/GetHistory")
-    code, _, message = await refusal(call(request.SerializeToString(), timeout=DEADLINE_S))
+    call: Any = harness.channel.unary_unary("/test.Service/GetHistory")
+    code, _, message = await expect_rpc_error(call(request.SerializeToString(), timeout=DEADLINE_S))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert "start_time" in message
-    assert not calling.service.callers
+    assert not harness.service.callers
 
 
-async def test_method_without_a_handler_is_unimplemented(calling: Calling) -> None:
-    calling.service.raises = NotImplementedError("Method not implemented!")
-    code, info, _ = await refusal(calling.unary())
+async def test_method_without_a_handler_is_unimplemented(harness: CallHarness) -> None:
+    harness.service.raises = NotImplementedError("Method not implemented!")
+    code, info, _ = await expect_rpc_error(harness.unary())
     assert (code, info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "METHOD_UNKNOWN")
 
 
-async def test_errors_become_status_with_reason_and_metadata(calling: Calling) -> None:
-    calling.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
-    code, info, message = await refusal(calling.unary())
+async def test_errors_become_status_with_reason_and_metadata(harness: CallHarness) -> None:
+    harness.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
+    code, info, message = await expect_rpc_error(harness.unary())
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert (info.reason, message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
     assert dict(info.metadata) == {"domain": "elsewhere"}
 
 
 async def test_internal_error_message_is_hidden_from_the_caller(
-    calling: Calling, caplog: pytest.LogCaptureFixture
+    harness: CallHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    calling.service.raises = RuntimeError("the secret")
-    code, info, message = await refusal(calling.unary())
+    harness.service.raises = RuntimeError("the secret")
+    code, info, message = await expect_rpc_error(harness.unary())
     assert code is grpc.StatusCode.INTERNAL
     assert info.reason == "INTERNAL"
     assert "secret" not in message
     assert "the secret" in caplog.text
 
 
-async def test_error_that_quotes_a_huge_request_is_still_delivered(calling: Calling) -> None:
-    calling.service.raises = NotFound("no " + "x" * 100_000, subject="y" * 100_000)
-    code, info, message = await refusal(calling.unary())
+async def test_error_that_quotes_a_huge_request_is_still_delivered(harness: CallHarness) -> None:
+    harness.service.raises = NotFound("no " + "x" * 100_000, subject="y" * 100_000)
+    code, info, message = await expect_rpc_error(harness.unary())
     assert code is grpc.StatusCode.NOT_FOUND
     assert message.startswith("no xxx")
     assert info.metadata["subject"].startswith("yyy")
-    [record] = calling.audited()
+    [record] = harness.audited()
     assert len(record.message) == len(record.resource) == calls.MAX_TEXT_LENGTH
 
 
 @pytest.mark.parametrize("method", ["Follow", "Written"])
-async def test_stream_error_follows_the_messages_already_sent(calling: Calling, method: str) -> None:
-    calling.service.raises = NotFound("gone")
-    stream = calling.stream(method)
+async def test_stream_error_follows_the_messages_already_sent(harness: CallHarness, method: str) -> None:
+    harness.service.raises = NotFound("gone")
+    stream = harness.stream(method)
     assert await stream.read() is not grpc.aio.EOF
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await stream.read()
@@ -212,23 +212,23 @@ async def test_stream_error_follows_the_messages_already_sent(calling: Calling, 
     assert info.reason == "NOT_FOUND"
 
 
-async def test_stream_is_closed_when_a_stalled_caller_disconnects(calling: Calling) -> None:
-    calling.service.endless = True
-    stream = calling.stream("Follow")
+async def test_stream_is_closed_when_a_stalled_caller_disconnects(harness: CallHarness) -> None:
+    harness.service.endless = True
+    stream = harness.stream("Follow")
     await stream.read()
-    assert calling.service.open_streams == 1
+    assert harness.service.open_streams == 1
     stream.cancel()
-    await until(lambda: calling.service.open_streams == 0, "the end of the stream")
+    await until(lambda: harness.service.open_streams == 0, "the end of the stream")
 
 
 async def test_rejected_writes_are_audited_but_rejected_reads_are_not(
-    calling: Calling, monkeypatch: pytest.MonkeyPatch
+    harness: CallHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "READ_METHODS", {"/test.Service/GetThing"})
-    calling.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
-    await refusal(calling.unary("GetThing"))
-    await refusal(calling.unary(metadata=(("souverix-principal", "user:mallory"),)))
-    [record] = calling.audited()
+    harness.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
+    await expect_rpc_error(harness.unary("GetThing"))
+    await expect_rpc_error(harness.unary(metadata=(("souverix-principal", "user:mallory"),)))
+    [record] = harness.audited()
     assert record.action == "test.Service/UpdateThing"
     assert record.principal == "user:mallory"
     assert record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
@@ -237,31 +237,31 @@ async def test_rejected_writes_are_audited_but_rejected_reads_are_not(
 
 
 async def test_rejection_auditing_is_rate_limited_and_counts_suppressed_entries(
-    calling: Calling, monkeypatch: pytest.MonkeyPatch
+    harness: CallHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = 1000.0
     clock = SimpleNamespace(monotonic=lambda: now_s)
     monkeypatch.setattr("controller.rpc.calls.time", clock)
-    audit = RejectionAudit(calling.served.replica)
+    audit = RejectionAudit(harness.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
     for _ in range(REJECTIONS_BURST + 7):
         await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert len(calling.audited()) == REJECTIONS_BURST
+    assert len(harness.audited()) == REJECTIONS_BURST
     now_s += 1 / calls.REJECTIONS_PER_S
     await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert [r.suppressed_count for r in calling.audited()] == [0] * REJECTIONS_BURST + [7]
+    assert [r.suppressed_count for r in harness.audited()] == [0] * REJECTIONS_BURST + [7]
     now_s += 3600
     for _ in range(REJECTIONS_BURST + 1):
         await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
-    assert len(calling.audited()) == 2 * REJECTIONS_BURST + 1
+    assert len(harness.audited()) == 2 * REJECTIONS_BURST + 1
 
 
 async def test_failed_audit_write_is_counted_in_the_next_entry(
-    calling: Calling, monkeypatch: pytest.MonkeyPatch
+    harness: CallHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    audit = RejectionAudit(calling.served.replica)
+    audit = RejectionAudit(harness.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
-    journal = calling.served.replica.journal()
+    journal = harness.served.replica.journal()
 
     async def full(decide: Any) -> Any:
         raise JournalOverloaded("too many")
@@ -271,16 +271,16 @@ async def test_failed_audit_write_is_counted_in_the_next_entry(
         for _ in range(3):
             await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
     await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
-    [record] = calling.audited()
+    [record] = harness.audited()
     assert record.suppressed_count == 3
 
 
-async def test_a_service_error_keeps_its_own_code_and_retry(calling: Calling) -> None:
-    calling.service.raises = ServiceError(
+async def test_a_service_error_keeps_its_own_code_and_retry(harness: CallHarness) -> None:
+    harness.service.raises = ServiceError(
         grpc.StatusCode.UNAVAILABLE, "LATER", "not now", {"a": "b"}, retry_after_ms=250
     )
     with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await calling.unary()
+        await harness.unary()
     status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
     assert status is not None
     retry = error_details_pb2.RetryInfo()
@@ -290,7 +290,7 @@ async def test_a_service_error_keeps_its_own_code_and_retry(calling: Calling) ->
 
 async def test_serving_controller_answers_health_watches(tmp_path: Path) -> None:
 
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         await tree.start()
         stub: Any = health_pb2_grpc.HealthStub(tree["global"].channel)

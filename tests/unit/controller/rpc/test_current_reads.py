@@ -15,8 +15,8 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.rpc import current_reads
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -27,9 +27,9 @@ FACTS = FieldMask(paths=["id", "connectivity", "actual_state"])
 
 
 @pytest.fixture
-async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, Tree]]:
+async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, ControllerTree]]:
     """The root's controller, which knows of a zone below it."""
-    async with tree_in(tmp_path / "tree") as tree:
+    async with run_controller_tree(tmp_path / "tree") as tree:
         top = tree.add("global")
         tree.add("zone", "global")
         await tree.start()
@@ -40,9 +40,9 @@ async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, Tree]]:
 
 
 @pytest.fixture
-async def three(tmp_path: Path) -> AsyncIterator[Tree]:
+async def three_levels(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """global ── region ── zone, with a policy and a node in the zone."""
-    async with tree_in(tmp_path / "tree") as tree:
+    async with run_controller_tree(tmp_path / "tree") as tree:
         top = tree.add("global")
         tree.add("region", "global")
         tree.add("zone", "region")
@@ -68,7 +68,9 @@ def read(place: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bo
     return fleet.ListNodes(request, timeout=DEADLINE_S, metadata=metadata)
 
 
-async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(above: tuple[Controller, Tree]) -> None:
+async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(
+    above: tuple[Controller, ControllerTree],
+) -> None:
     top, tree = above
     for domain in ("global", "zone", ""):
         await read(top, domain, subtree=True)
@@ -77,12 +79,12 @@ async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(abov
     await read(top, "global")
     await read(top, "zone", ())
     for domain, subtree in (("zone", False), ("global", True), ("", False)):
-        code, info, message = await refusal(read(top, domain, subtree=subtree))
+        code, info, message = await expect_rpc_error(read(top, domain, subtree=subtree))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
         assert "zone" in message
 
 
-async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Controller, Tree]) -> None:
+async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Controller, ControllerTree]) -> None:
     top, tree = above
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
 
@@ -100,7 +102,7 @@ async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Cont
 
 
 async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
-    above: tuple[Controller, Tree], monkeypatch: pytest.MonkeyPatch
+    above: tuple[Controller, ControllerTree], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top, _ = above
     fleet: Any = Stub(top.channel)
@@ -111,13 +113,13 @@ async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
         await fleet.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"), metadata=PRINCIPAL)
         reply = await read(top, "global", ())
         assert (len(reply.nodes), reply.read_model.pending_node_count) == (0, 1)
-        code, info, message = await refusal(read(top, "global"))
+        code, info, message = await expect_rpc_error(read(top, "global"))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
         assert "pending nodes: 1" in message
     assert [node.id for node in (await read(top, "global")).nodes] == ["n1"]
 
 
-async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[Controller, Tree]) -> None:
+async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[Controller, ControllerTree]) -> None:
     top, tree = above
 
     async def cause() -> Any:
@@ -133,7 +135,7 @@ async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[
     assert await cause() == "schedule"
 
 
-async def test_list_without_age_fields_reports_partial_staleness(above: tuple[Controller, Tree]) -> None:
+async def test_list_without_age_fields_reports_partial_staleness(above: tuple[Controller, ControllerTree]) -> None:
     top, tree = above
 
     async def told(**scope: Any) -> bool:
@@ -149,38 +151,40 @@ async def test_list_without_age_fields_reports_partial_staleness(above: tuple[Co
     assert not await told(domain="global")
 
 
-async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(three: Tree) -> None:
-    top, region = three["global"], three["region"]
+async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(three_levels: ControllerTree) -> None:
+    top, region = three_levels["global"], three_levels["region"]
     await region.stop()
-    await three["zone"].stop()
+    await three_levels["zone"].stop()
     await until(lambda: "region-control" not in top.links.children, "the end of the link")
     cut_s = time.time()
     await region.start()
     await until(lambda: top.links.in_sync_since_s("region-control"), "the region's return")
     await read(top, "region")
-    code, info, _ = await refusal(policy(top))
+    code, info, _ = await expect_rpc_error(policy(top))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
     as_of = dict(await policy(top, ()).initial_metadata())["souverix-as-of"]
     assert datetime.fromisoformat(as_of).timestamp() <= cut_s
 
 
-async def test_local_records_stay_current_in_a_partition_but_inherited_policies_do_not(three: Tree) -> None:
-    zone = three["zone"]
-    await three["region"].stop()
+async def test_local_records_stay_current_in_a_partition_but_inherited_policies_do_not(
+    three_levels: ControllerTree,
+) -> None:
+    zone = three_levels["zone"]
+    await three_levels["region"].stop()
     await until(lambda: zone.links.parent is None, "the end of the link")
     assert (await policy(zone)).policy.id == "p1"
     rests_on_policies: list[dict[str, Any]] = [{}, {"read_mask": FACTS, "order_by": "score desc"}]
     assert len((await read(zone, "zone", read_mask=FACTS)).nodes) == 1
     for fields in rests_on_policies:
-        code, info, message = await refusal(read(zone, "zone", **fields))
+        code, info, message = await expect_rpc_error(read(zone, "zone", **fields))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "POLICIES_NOT_CURRENT")
         assert "global, region" in message
     for domain in ("region", ""):
-        _, info, _ = await refusal(read(zone, domain))
+        _, info, _ = await expect_rpc_error(read(zone, domain))
         assert info.reason == "NOT_CURRENT"
 
 
-async def test_read_mode_does_not_affect_writes(above: tuple[Controller, Tree]) -> None:
+async def test_read_mode_does_not_affect_writes(above: tuple[Controller, ControllerTree]) -> None:
     top, tree = above
     await tree["zone"].stop()
     await until(lambda: "zone-control" not in top.links.children, "the end of the link")
@@ -189,6 +193,6 @@ async def test_read_mode_does_not_affect_writes(above: tuple[Controller, Tree]) 
     assert made.receipt.unconfirmed
 
 
-async def test_invalid_read_mode_is_rejected(above: tuple[Controller, Tree]) -> None:
-    code, info, _ = await refusal(read(above[0], "global", (("souverix-read", "fresh"),)))
+async def test_invalid_read_mode_is_rejected(above: tuple[Controller, ControllerTree]) -> None:
+    code, info, _ = await expect_rpc_error(read(above[0], "global", (("souverix-read", "fresh"),)))
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_MODE_UNKNOWN")

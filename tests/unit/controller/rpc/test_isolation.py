@@ -32,9 +32,9 @@ from souverix.v1 import (
     policy_pb2,
 )
 from tests.support.builders.components import app
-from tests.unit.controller.features.conflicts.conflicting_pair import pair_in
+from tests.unit.controller.features.conflicts.conflicting_pair import run_conflicting_pair
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import (
     ADMIN,
     ALICE,
@@ -42,24 +42,24 @@ from tests.unit.controller.rpc.neighbours import (
     THEIRS,
     bind_alice,
     create_node,
-    neighbours,
-    record,
-    start_enforcing,
+    serve_sibling_domains,
+    start_with_rbac,
+    write_record,
 )
-from tests.unit.controller.single_controllers import refusal
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.single_controllers import expect_rpc_error
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with neighbours(tmp_path) as place:
+    async with serve_sibling_domains(tmp_path) as place:
         yield place
 
 
 async def set_health(top: Controller, health: node_pb2.RuntimeHealth) -> None:
     report = node_pb2.ActualState(runtime={"health": health})
-    await record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
+    await write_record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
 
 
 async def foreign_item(top: Controller) -> str:
@@ -120,7 +120,7 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
         yield request
 
 
-async def refused(top: Controller, method: MethodDescriptor, request: Any) -> str:
+async def visible_error(top: Controller, method: MethodDescriptor, request: Any) -> str:
     """Returns all that Alice learns from the refusal of a call, or "allowed"."""
     call = getattr(top.stub, method.name)(request, **ALICE)
     try:
@@ -130,7 +130,7 @@ async def refused(top: Controller, method: MethodDescriptor, request: Any) -> st
         async def again(raised: Exception = error) -> None:
             raise raised
 
-        code, info, text = await refusal(again())
+        code, info, text = await expect_rpc_error(again())
         return f"{code} {info.reason} {sorted(info.metadata.items())} {text}"
     call.cancel()
     return "allowed"
@@ -158,17 +158,17 @@ async def test_forbidden_and_nonexistent_resources_return_the_same_error(top: Co
         for foreign, missing in pairs.items():
             both = (requests_about(method, foreign), requests_about(method, missing))
             for one, other in zip(*both, strict=True):
-                told = await refused(top, method, one)
+                told = await visible_error(top, method, one)
                 told = told.replace(foreign.partition("/")[2], missing.partition("/")[2])
                 compared.add(method.name)
-                if told != await refused(top, method, other):
+                if told != await visible_error(top, method, other):
                     differing.append(f"{method.name} {foreign}: {told}")
     assert not differing, "\n".join(differing)
     assert len(compared) > 90
 
 
 async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller) -> None:
-    _, info, text = await refusal(top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
+    _, info, text = await expect_rpc_error(top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
     assert THEIRS not in f"{info} {text}"
     request = audit_pb2.ListAuditEntriesRequest(domain=THEIRS, principal="user:alice")
     (entry,) = (await top.stub.ListAuditEntries(request, **ADMIN)).entries
@@ -178,7 +178,7 @@ async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller)
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
 async def test_page_token_cannot_expose_events_of_another_node(top: Controller, domain: str) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
-    await record(top, other, node_pb2.DesiredState(components=app("secret")))
+    await write_record(top, other, node_pb2.DesiredState(components=app("secret")))
     request = node_pb2.ListEventsRequest(node="own", domain=OURS, aspects=[DESIRED_STATE])
     request.page_token = encode_token(query_digest(request), f"{wall_clock_ms()} {other.subject} 0 0 0")
     assert not (await top.stub.ListEvents(request, **ALICE)).events
@@ -187,10 +187,10 @@ async def test_page_token_cannot_expose_events_of_another_node(top: Controller, 
 async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", ACTUAL_STATE)
     updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
-    await record(top, key, node_pb2.ActualState(components=[updated]))
+    await write_record(top, key, node_pb2.ActualState(components=[updated]))
     everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
     assert {each.node for each in (await top.stub.ListEvents(everything, **ALICE)).events} == {"own"}
-    assert (await refusal(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
+    assert (await expect_rpc_error(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
 
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
     events = (await top.stub.ListEvents(named, **ADMIN)).events
@@ -202,10 +202,10 @@ async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: 
 
 async def test_history_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
-    await record(top, key, node_pb2.DesiredState(components=app("secret")))
+    await write_record(top, key, node_pb2.DesiredState(components=app("secret")))
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
-    await record(top, key, node_pb2.DesiredState(components=app("handed-over")))
+    await write_record(top, key, node_pb2.DesiredState(components=app("handed-over")))
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
 
     events = node_pb2.ListEventsRequest(node="foreign", kinds=["EVENT_KIND_RECORD"])
@@ -215,7 +215,7 @@ async def test_history_of_a_moved_node_stays_with_its_former_domain(top: Control
     assert shown.HasField("incomplete_until_time")
     past = node_pb2.GetNodeRequest(name=key.subject, as_of_time=timestamp(then_ms))
     assert "secret" in str(await top.stub.GetNode(past, **ADMIN))
-    code, _, _ = await refusal(top.stub.GetNode(past, **ALICE))
+    code, _, _ = await expect_rpc_error(top.stub.GetNode(past, **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
@@ -246,8 +246,8 @@ async def test_resumed_attention_watch_leaks_no_hidden_item(top: Controller) -> 
 
 
 async def test_resumed_conflict_watch_leaks_no_hidden_conflict(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
-        pair = await pair_in(federation)
+    async with run_unlinked_federation(tmp_path) as federation:
+        pair = await run_conflicting_pair(federation)
         request = conflict_pb2.WatchConflictsRequest(domain="global")
         first = pair.top.api.watch_conflicts(request, as_caller())
         request.resume_token = (await anext(first)).resume_token
@@ -267,9 +267,9 @@ async def test_command_list_leaks_no_delivery_to_a_hidden_node(top: Controller) 
 
 
 async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add(OURS, "global")
-        await start_enforcing(tree)
+        await start_with_rbac(tree)
         await until(zone.session_up, "the session")
         await bind_alice(zone)
         await create_node(zone, OURS, "own")
@@ -296,7 +296,7 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
             assert "MEDIA" not in shown
             assert "groups/global" not in shown
         impact = graph_pb2.GetImpactRequest(vertex="nodes/foreign")
-        code, _, _ = await refusal(zone.stub.GetImpact(impact, **ALICE))
+        code, _, _ = await expect_rpc_error(zone.stub.GetImpact(impact, **ALICE))
         assert code is grpc.StatusCode.NOT_FOUND
         count = node_pb2.CountNodesRequest(group_by="domain")
         assert [each.value for each in (await zone.stub.CountNodes(count, **ALICE)).groups] == [OURS]

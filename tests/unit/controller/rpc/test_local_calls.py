@@ -15,7 +15,7 @@ from controller.rpc.services import LocalCalls, Services
 from federation.errors import EtagMismatch
 from souverix.v1 import policy_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 METHOD = "/souverix.v1.PolicyService"
 CALLER = Caller("user:alice", "controller:region-control", 5.0, ())
@@ -23,7 +23,7 @@ CALLER = Caller("user:alice", "controller:region-control", 5.0, ())
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path / "root") as controller:
+    async with serve_root(tmp_path / "root") as controller:
         yield controller
 
 

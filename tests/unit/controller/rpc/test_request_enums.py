@@ -13,7 +13,7 @@ from controller.rpc.request_fields import check_enums
 from federation.errors import InvalidWrite
 from souverix.v1 import access_pb2, artifact_pb2, node_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 UNKNOWN: Any = 99
 ODD_NODE = node_pb2.NodeSpec(kind=UNKNOWN)
@@ -48,7 +48,7 @@ def test_output_only_fields_may_contain_values_from_newer_controllers() -> None:
 
 async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(root: Controller) -> None:
     items = [node_pb2.CreateNodeRequest(node_id="n1", spec=ODD_NODE), node_pb2.CreateNodeRequest()]
-    code, info, _ = await refusal(root.stub.CreateNode(items[0]))
+    code, info, _ = await expect_rpc_error(root.stub.CreateNode(items[0]))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")
     batch = node_pb2.BatchCreateNodesRequest(items=items)
     results = (await root.stub.BatchCreateNodes(batch)).results

@@ -20,7 +20,7 @@ from souverix.v1 import (
 )
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 USED = "job-1"
 POLICY = "domains/global/policies/p1"
@@ -79,7 +79,7 @@ async def write(root: Controller, service: str, request: Any, request_id: str) -
 
 
 @pytest.fixture
-async def used(root: Controller) -> Controller:
+async def root_with_used_id(root: Controller) -> Controller:
     """A controller with two nodes and a policy; the first node was created under the id USED."""
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", request_id=USED))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
@@ -90,26 +90,30 @@ async def used(root: Controller) -> Controller:
 
 
 @pytest.mark.parametrize(("service", "request_"), OTHERS, ids=[method_of(request) for _, request in OTHERS])
-async def test_reused_id_never_silently_drops_a_write(used: Controller, service: str, request_: Any) -> None:
-    code, info, message = await refusal(write(used, service, request_, USED))
+async def test_reused_id_never_silently_drops_a_write(
+    root_with_used_id: Controller, service: str, request_: Any
+) -> None:
+    code, info, message = await expect_rpc_error(write(root_with_used_id, service, request_, USED))
 
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
     assert "nothing was changed" in message
 
 
 @pytest.mark.parametrize(("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]])
-async def test_identical_request_is_written_once(used: Controller, service: str, request_: Any) -> None:
-    first = await write(used, service, request_, "job-2")
-    again = await write(used, service, request_, "job-2")
+async def test_identical_request_is_written_once(root_with_used_id: Controller, service: str, request_: Any) -> None:
+    first = await write(root_with_used_id, service, request_, "job-2")
+    again = await write(root_with_used_id, service, request_, "job-2")
 
     assert not first.receipt.repeated_request
     assert again.receipt.repeated_request
     assert again.receipt.commit_offset == first.receipt.commit_offset
 
 
-async def test_each_item_of_a_batch_has_its_own_id(used: Controller) -> None:
+async def test_each_item_of_a_batch_has_its_own_id(root_with_used_id: Controller) -> None:
     def batch(*items: node_pb2.UpdateNodeRequest) -> Any:
-        return used.stub.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items, request_id="job-3"))
+        return root_with_used_id.stub.BatchUpdateNodes(
+            node_pb2.BatchUpdateNodesRequest(items=items, request_id="job-3")
+        )
 
     def item(node: str, version: str) -> node_pb2.UpdateNodeRequest:
         desired = node_pb2.DesiredState(components=app(version))

@@ -6,7 +6,7 @@ import grpc
 
 from souverix.v1 import policy_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 #: Field 1023 with two bytes.
 NEWER = b"\xfa\x3f\x02hi"
@@ -15,7 +15,7 @@ NEWER = b"\xfa\x3f\x02hi"
 async def test_a_request_with_an_unknown_option_does_nothing(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
     request.MergeFromString(NEWER)
-    code, info, text = await refusal(root.stub.CreatePolicy(request))
+    code, info, text = await expect_rpc_error(root.stub.CreatePolicy(request))
     assert (code, info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "FIELDS_UNKNOWN")
     assert "1023" in text
     listed = await root.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="global"))

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from souverix.v1 import node_pb2
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
@@ -24,7 +24,7 @@ async def resume(controller: Controller, token: str) -> tuple[list[str], str]:
 
 
 async def test_a_token_works_at_a_lagging_standby_and_at_the_next_leader(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
+    directory = ControllerDirectory(tmp_path)
     async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
         await leader.create_node("n1")
         _, token = await resume(leader, "")
@@ -36,7 +36,7 @@ async def test_a_token_works_at_a_lagging_standby_and_at_the_next_leader(tmp_pat
 
 
 async def test_a_standby_rejects_a_token_from_another_history(tmp_path: Path) -> None:
-    directory = Directory(tmp_path)
+    directory = ControllerDirectory(tmp_path)
     async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
         _, token = await resume(leader, "")
         await leader.create_node("n1")

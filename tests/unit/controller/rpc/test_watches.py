@@ -19,8 +19,8 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
-from tests.unit.federation.sealed_tree import Tree, held_by_old_key
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.unit.federation.sealed_tree import CompromisedTree, held_by_old_key
 
 REQUEST = node_pb2.WatchNodesRequest()
 LOG = b"this log"
@@ -224,7 +224,7 @@ async def test_token_expires_when_past_events_are_invalidated() -> None:
 
 
 async def test_key_change_expires_a_token_only_if_it_invalidates_events() -> None:
-    tree, changes = Tree(), Changes()
+    tree, changes = CompromisedTree(), Changes()
     token = (await collect(watch(tree.region, changes)))[-1].token
 
     tree.zone.change_key(tree.region)
@@ -238,8 +238,8 @@ async def test_key_change_expires_a_token_only_if_it_invalidates_events() -> Non
 
 def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.submit(lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"))
 
     root.receive(zone.name, zone.commits[-1].runs[0])

@@ -51,9 +51,9 @@ from tests.unit.controller.rpc.cut_off_zone import (
     OPERATOR,
     READER,
     ZONE,
-    CutOffZone,
-    binding,
-    cut_off_zone,
+    PartitionedZone,
+    role_binding_spec,
+    run_partitioned_zone,
 )
 
 NODE = "nodes/n1"
@@ -61,14 +61,14 @@ DOMAIN = f"domains/{ZONE}"
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
-    async with cut_off_zone(tmp_path) as zone:
+async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
+    async with run_partitioned_zone(tmp_path) as zone:
         creation = node_pb2.CreateNodeRequest(node_id="n1")
         await NodeWrites(zone.here.replica).create_node(creation, OPERATOR)
         yield zone
 
 
-async def restore(zone: CutOffZone, request: Any, caller: Caller) -> Any:
+async def restore(zone: PartitionedZone, request: Any, caller: Caller) -> Any:
     return await zone.here.api.restore_conflict_value(request, caller)
 
 
@@ -85,8 +85,8 @@ def test_every_record_type_that_can_conflict_has_a_rule() -> None:
 OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
     "role_binding": (
         "bindings/b",
-        binding(Role.DOMAIN_ADMIN, OPERATOR.principal),
-        binding(Role.VIEWER, OPERATOR.principal),
+        role_binding_spec(Role.DOMAIN_ADMIN, OPERATOR.principal),
+        role_binding_spec(Role.VIEWER, OPERATOR.principal),
     ),
     "policy": ("policies/p", policy_pb2.PolicySpec(version="1"), policy_pb2.PolicySpec()),
     "domain_spec": (DOMAIN, domain_pb2.DomainSpec(parent=ROOT, display_name="a"), domain_pb2.DomainSpec(parent=ROOT)),
@@ -126,7 +126,7 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
 
 
 @pytest.mark.parametrize("aspect", [ASPECTS[name] for name in OF_ADMINS])
-async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspect: Aspect) -> None:
+async def test_operator_cannot_restore_admin_only_records(zone: PartitionedZone, aspect: Aspect) -> None:
     subject, loser, winner = OF_ADMINS[aspect]
     key = Key(ZONE, subject, aspect)
     request = await zone.lose(key, loser, winner)
@@ -137,7 +137,7 @@ async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspe
     assert len(zone.here.state.siblings(key)) == 1
 
 
-async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: CutOffZone) -> None:
+async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: PartitionedZone) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     await zone.top.receive_from(zone.here)
@@ -146,9 +146,9 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone:
         await zone.top.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: CutOffZone) -> None:
+async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: PartitionedZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
-    await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
+    await zone.declare(key, role_binding_spec(Role.DOMAIN_ADMIN, OPERATOR.principal))
     request = await zone.lose(Key(*key[:2], EXISTENCE), EXISTS, GONE)
     with pytest.raises(AccessDenied, match="domain-admin"):
         await restore(zone, request, OPERATOR)
@@ -156,15 +156,15 @@ async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone:
     assert zone.value(Key(*key[:2], EXISTENCE)).exists
 
 
-async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: CutOffZone) -> None:
+async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: PartitionedZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
-    higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
-    request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
+    higher = role_binding_spec(Role.FLEET_ADMIN, ADMIN.principal)
+    request = await zone.lose(key, higher, role_binding_spec(Role.VIEWER, ADMIN.principal))
     with pytest.raises(InvalidWrite, match="can only be granted in the root domain"):
         await restore(zone, request, ADMIN)
 
 
-async def test_operator_cannot_undo_a_decommissioning(zone: CutOffZone) -> None:
+async def test_operator_cannot_undo_a_decommissioning(zone: PartitionedZone) -> None:
     key = Key(ZONE, NODE, LIFECYCLE)
     request = await zone.lose(key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY))
     with pytest.raises(AccessDenied, match="reverting a decommissioning"):
@@ -173,7 +173,7 @@ async def test_operator_cannot_undo_a_decommissioning(zone: CutOffZone) -> None:
     await restore(zone, request, OPERATOR)
 
 
-async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(zone: CutOffZone) -> None:
+async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(zone: PartitionedZone) -> None:
     request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
     with pytest.raises(AccessDenied, match="in domain global"):
         await restore(zone, request, ADMIN)
@@ -181,7 +181,7 @@ async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(
         await restore(zone, request, FLEET_ADMIN)
 
 
-async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
+async def test_a_restored_edge_must_lie_in_its_domain(zone: PartitionedZone) -> None:
     key = Key(ZONE, "relationships/e", RELATIONSHIP)
     outside = graph_pb2.RelationshipSpec(from_node="n1", to_domain=ROOT)
     request = await zone.lose(key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE))
@@ -198,7 +198,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     ids=["node", "policy"],
 )
 async def test_restored_version_must_pass_the_supply_gate(
-    zone: CutOffZone, subject: str, aspect: Aspect, loser: Any, winner: Any
+    zone: PartitionedZone, subject: str, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -207,7 +207,7 @@ async def test_restored_version_must_pass_the_supply_gate(
         await restore(zone, request, ADMIN)
 
 
-async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: CutOffZone) -> None:
+async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: PartitionedZone) -> None:
     here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
     request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="the operator role"):
@@ -215,7 +215,7 @@ async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: 
 
 
 @pytest.mark.parametrize("target", [ROOT, "zone-b"])
-async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: CutOffZone, target: str) -> None:
+async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: PartitionedZone, target: str) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState())
     await zone.top.receive_from(zone.here)
@@ -225,7 +225,7 @@ async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone:
         await restore(zone, request, ADMIN)
 
 
-async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: CutOffZone) -> None:
+async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: PartitionedZone) -> None:
     record = copy.copy(zone.top.state.authority.records[ZONE])
     record.autonomy.can_modify_policies = False
     await zone.declare(Key(ZONE, f"domains/{ZONE}", AUTHORITY), record)

@@ -7,7 +7,7 @@ import random
 from controller.scheduling.deadline_queue import MAX_STALE_ENTRIES, DeadlineQueue
 
 
-def taken(turns: DeadlineQueue[str], now_s: float) -> list[str]:
+def pop_all_due(turns: DeadlineQueue[str], now_s: float) -> list[str]:
     found = []
     while (node := turns.pop_due(now_s)) is not None:
         found.append(node)
@@ -19,8 +19,8 @@ def test_due_keys_are_returned_in_order() -> None:
     for node, at_s in (("c", 3.0), ("a", 1.0), ("b", 2.0)):
         turns.put(node, at_s)
     assert turns.next_deadline() == 1.0
-    assert taken(turns, 0.5) == []
-    assert taken(turns, 2.0) == ["a", "b"]
+    assert pop_all_due(turns, 0.5) == []
+    assert pop_all_due(turns, 2.0) == ["a", "b"]
     assert "b" not in turns
     assert "c" in turns
     assert turns.next_deadline() == 3.0
@@ -35,8 +35,8 @@ def test_latest_deadline_wins_and_removed_keys_are_not_returned() -> None:
     turns.put("gone", 2.0)
     turns.drop("gone")
     turns.drop("never-here")
-    assert taken(turns, 4.0) == ["sooner"]
-    assert taken(turns, 10.0) == ["later"]
+    assert pop_all_due(turns, 4.0) == ["sooner"]
+    assert pop_all_due(turns, 10.0) == ["later"]
     assert turns.next_deadline() is None
 
 
@@ -50,7 +50,7 @@ def test_churn_leaves_a_bounded_number_of_stale_entries() -> None:
             turns.drop(node)
         assert turns.heap_size <= 2 * len(nodes) + MAX_STALE_ENTRIES + 1
     left = {node for node in nodes if node in turns}
-    assert set(taken(turns, 2 * far_s)) == left
+    assert set(pop_all_due(turns, 2 * far_s)) == left
 
 
 def test_clear_removes_all_keys() -> None:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from controller.scheduling.work_queue import KEYS_PER_SCAN_TURN, MAX_RETRY_S, RETRY_S, WorkQueue
 
 
-class Counted:
+class ReconcilerCounts:
     """Counts by reconciler."""
 
     def __init__(self) -> None:
@@ -46,16 +46,16 @@ def still_clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def errors() -> Counted:
-    return Counted()
+def errors() -> ReconcilerCounts:
+    return ReconcilerCounts()
 
 
 @pytest.fixture
-def queue(errors: Counted) -> WorkQueue[str]:
+def queue(errors: ReconcilerCounts) -> WorkQueue[str]:
     return WorkQueue("tested", errors)
 
 
-def taken(queue: WorkQueue[str]) -> list[str]:
+def drain_due_keys(queue: WorkQueue[str]) -> list[str]:
     """All keys that are due, looked at without a failure."""
     found = []
     for key in queue.pop_due(math.inf):
@@ -72,7 +72,7 @@ def fail(queue: WorkQueue[str], key: str, text: str) -> None:
 def test_key_added_repeatedly_is_processed_once(queue: WorkQueue[str]) -> None:
     for key in ("a", "b", "a"):
         queue.add(key)
-    assert taken(queue) == ["a", "b"]
+    assert drain_due_keys(queue) == ["a", "b"]
     assert queue.is_idle
 
 
@@ -81,10 +81,10 @@ def test_delayed_key_is_processed_when_due_or_when_added_again(queue: WorkQueue[
     queue.add("touched", 10.0)
     queue.add("touched")
     queue.add("touched", 10.0)
-    assert taken(queue) == ["touched"]
+    assert drain_due_keys(queue) == ["touched"]
     assert queue.is_idle
     still_clock.now_s += 10.0
-    assert taken(queue) == ["later"]
+    assert drain_due_keys(queue) == ["later"]
 
 
 def test_scan_keys_have_lowest_priority_and_a_scan_requested_mid_scan_reruns(queue: WorkQueue[str]) -> None:
@@ -116,7 +116,9 @@ def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], still_clock: Clock) -
     assert queue.has_due
 
 
-def test_failure_is_retried_with_capped_backoff(queue: WorkQueue[str], still_clock: Clock, errors: Counted) -> None:
+def test_failure_is_retried_with_capped_backoff(
+    queue: WorkQueue[str], still_clock: Clock, errors: ReconcilerCounts
+) -> None:
     pauses = []
     for _ in range(1100):
         fail(queue, "a", "full")
@@ -146,14 +148,14 @@ def test_persistent_error_is_reported_once(queue: WorkQueue[str], caplog: pytest
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
-def test_failed_scan_stops_without_affecting_other_keys(queue: WorkQueue[str], errors: Counted) -> None:
+def test_failed_scan_stops_without_affecting_other_keys(queue: WorkQueue[str], errors: ReconcilerCounts) -> None:
     def broken() -> Iterator[str]:
         yield "a"
         raise LookupError("gone")
 
     queue.scan(broken)
     queue.scan(lambda: ["b"])
-    assert taken(queue) == ["a", "b"]
+    assert drain_due_keys(queue) == ["a", "b"]
     assert errors.counts == {"tested": 1}
 
 
@@ -161,10 +163,10 @@ async def test_adding_a_key_ends_the_wait(queue: WorkQueue[str]) -> None:
     async with asyncio.timeout(60):
         queue.add("soon", 0.01)
         await queue.wait()
-        assert taken(queue) == ["soon"]
+        assert drain_due_keys(queue) == ["soon"]
         asyncio.get_running_loop().call_later(0.01, queue.add, "touched")
         await queue.wait(pause_s=0.05)
-        assert taken(queue) == ["touched"]
+        assert drain_due_keys(queue) == ["touched"]
 
 
 def test_keys_that_are_always_due_do_not_starve_a_scan() -> None:

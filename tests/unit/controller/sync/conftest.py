@@ -5,19 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """A tree without controllers yet."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         yield tree
 
 
 @pytest.fixture
-async def pair(tree: Tree) -> Tree:
+async def pair(tree: ControllerTree) -> ControllerTree:
     """ "global" and below it "zone", linked."""
     tree.add("global")
     tree.add("zone", "global")
@@ -26,7 +26,7 @@ async def pair(tree: Tree) -> Tree:
 
 
 @pytest.fixture
-async def childless(tree: Tree) -> Tree:
+async def childless(tree: ControllerTree) -> ControllerTree:
     """ "global" alone. Its child "zone" is not started, so that a test can play it."""
     top = tree.add("global")
     tree.add("zone", "global")

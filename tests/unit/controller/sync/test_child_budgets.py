@@ -12,7 +12,7 @@ from federation.sync.child_limits import DataCategory
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 
 
 async def limit(place: Controller, events: int) -> None:
@@ -22,13 +22,13 @@ async def limit(place: Controller, events: int) -> None:
     await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 
-def used(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
+def budget_usage(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
     """Returns how many events a child has used."""
     uses = budgets.for_child(child).usage(monotonic_ms())
     return {use.measure.data: round(use.used) for use in uses}
 
 
-async def test_child_usage_survives_a_restart(tree: Tree) -> None:
+async def test_child_usage_survives_a_restart(tree: ControllerTree) -> None:
     tree.add("global")
     top = tree["global"]
     await top.start()
@@ -36,14 +36,14 @@ async def test_child_usage_survives_a_restart(tree: Tree) -> None:
     top.links.budgets.for_child("zone-control").charge(DataCategory.REPORTS, 700, 0)
     await top.stop()
     await top.start()
-    assert used(top.links.budgets, "zone-control") == {DataCategory.REPORTS: 700, DataCategory.RECORDS: 0}
+    assert budget_usage(top.links.budgets, "zone-control") == {DataCategory.REPORTS: 700, DataCategory.RECORDS: 0}
 
 
 @pytest.mark.parametrize("content", ["", "{}", "[]", '{"time_ms": 1, "children": {"c": [[9, 0, 1]]}}'])
-async def test_corrupt_file_resets_usage(tree: Tree, content: str) -> None:
+async def test_corrupt_file_resets_usage(tree: ControllerTree, content: str) -> None:
     tree.add("global")
     top = tree["global"]
     await top.start()
     await limit(top, 1000)
     (top.config.controller.data_dir / FILE_NAME).write_text(content)
-    assert used(ChildBudgets(top.replica), "c") == {DataCategory.REPORTS: 0, DataCategory.RECORDS: 0}
+    assert budget_usage(ChildBudgets(top.replica), "c") == {DataCategory.REPORTS: 0, DataCategory.RECORDS: 0}

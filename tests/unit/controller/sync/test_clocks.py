@@ -6,13 +6,13 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
 
 BEHIND_MS = 10_000
 
 
-async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(tree: Tree) -> None:
+async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(tree: ControllerTree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")

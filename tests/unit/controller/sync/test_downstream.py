@@ -13,11 +13,11 @@ from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, command_pb2, controller_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
 
-async def started(tree: Tree, downstream: DownstreamSection) -> tuple[Controller, Controller]:
+async def start_pair(tree: ControllerTree, downstream: DownstreamSection) -> tuple[Controller, Controller]:
     """A parent with these settings for all children, in sync with its child."""
     top, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
     top.config = dataclasses.replace(top.config, downstream=downstream)
@@ -34,8 +34,8 @@ async def child_of(top: Controller) -> Any:
     return (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers[0]
 
 
-async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Tree) -> None:
-    top, zone = await started(tree, DownstreamSection("batch", 9.0))
+async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: ControllerTree) -> None:
+    top, zone = await start_pair(tree, DownstreamSection("batch", 9.0))
     await top.create_policy("global", "p")
     assert (await child_of(top)).HasField("next_sync_time")
     assert not zone.knows("global", "p")
@@ -46,8 +46,8 @@ async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Tree) ->
 
 
 @pytest.mark.parametrize("cause", ["command", "sync-now", "forwarded write"])
-async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Tree, cause: str) -> None:
-    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: ControllerTree, cause: str) -> None:
+    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     await child_of(top)
     assert not zone.knows("global", "p")
@@ -71,14 +71,14 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Tree,
     ],
     ids=["quarantine", "verdict"],
 )
-async def test_trust_changes_are_not_delayed(tree: Tree, key: Key, body: Any) -> None:
-    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+async def test_trust_changes_are_not_delayed(tree: ControllerTree, key: Key, body: Any) -> None:
+    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
     await top.write(key, body)
     await until(lambda: zone.body(*key) is not None, "the change")
 
 
-async def test_child_writes_do_not_flush_the_batch(tree: Tree) -> None:
-    top, zone = await started(tree, DownstreamSection("batch", 300.0))
+async def test_child_writes_do_not_flush_the_batch(tree: ControllerTree) -> None:
+    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     key = Key("zone", "nodes/n1", LIFECYCLE)
     await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
@@ -87,7 +87,7 @@ async def test_child_writes_do_not_flush_the_batch(tree: Tree) -> None:
     assert not zone.knows("global", "p")
 
 
-async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: Tree) -> None:
+async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: ControllerTree) -> None:
     tree.add("global")
     area = tree.add("area", "global", master="global-control")
     zone = tree.add("zone", "area", master="global-control")
@@ -98,8 +98,8 @@ async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: T
     await until(lambda: zone.knows("zone", "q"), "the write")
 
 
-async def test_link_with_batched_changes_is_healthy(tree: Tree) -> None:
-    top, _ = await started(tree, DownstreamSection("batch", 300.0))
+async def test_link_with_batched_changes_is_healthy(tree: ControllerTree) -> None:
+    top, _ = await start_pair(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     for _ in range(6):
         await child_of(top)
@@ -107,8 +107,8 @@ async def test_link_with_batched_changes_is_healthy(tree: Tree) -> None:
     assert "DEGRADED" not in str(graph)
 
 
-async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tree: Tree) -> None:
-    top, zone = await started(tree, DownstreamSection("push", 300.0))
+async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tree: ControllerTree) -> None:
+    top, zone = await start_pair(tree, DownstreamSection("push", 300.0))
     key = Key("zone", "nodes/n1", DESIRED_STATE)
     await top.write(key, node_pb2.DesiredState(components=app("2")))
     assert (await child_of(top)).HasField("next_sync_time")
@@ -117,7 +117,7 @@ async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tr
     await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
 
 
-async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
+async def test_the_batch_size_of_a_child_limits_its_runs(tree: ControllerTree) -> None:
     top = tree.add("global")
     tree.add("zone", "global")
     child = DomainDownstreamSection(domain="zone", batch_size=12)
@@ -126,7 +126,7 @@ async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:
     await until(lambda: "zone" in top.state.authority.records, "the child's domain")
     for number in range(20):
         await top.create_policy("global", f"p{number}")
-    played = PlayedChild(top, "zone-control", "zone")
+    played = ScriptedChild(top, "zone-control", "zone")
     await played.begin()
     sizes = [len(run.events) for run in (await played.receive("runs")).runs]
     assert max(sizes) == 12

@@ -16,7 +16,7 @@ from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
 from tests.support.fakes.memory_channel import MemoryLink
 from tests.unit.controller.harness import PRINCIPAL
-from tests.unit.controller.linked_federation import PlayedChild, Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
@@ -29,7 +29,7 @@ def creation(domain: str, policy: str, request_id: str = "") -> bytes:
 
 
 @pytest.fixture
-async def three(tree: Tree) -> Tree:
+async def three_levels(tree: ControllerTree) -> ControllerTree:
     """ "global", "region" and "zone"; "region" leaves the policies of "zone" to itself, "governed" is global's."""
     tree.add("global")
     tree.add("region", "global")
@@ -42,32 +42,32 @@ async def three(tree: Tree) -> Tree:
     return tree
 
 
-async def test_master_of_record_executes_writes_forwarded_over_one_or_two_hops(three: Tree) -> None:
-    down = await three["region"].create_policy("zone", "from-the-region")
+async def test_master_of_record_executes_writes_forwarded_over_one_or_two_hops(three_levels: ControllerTree) -> None:
+    down = await three_levels["region"].create_policy("zone", "from-the-region")
     assert down.receipt.controller == "zone-control"
-    far = await three["global"].create_policy("zone", "from-the-top")
+    far = await three_levels["global"].create_policy("zone", "from-the-top")
     assert far.receipt.controller == "zone-control"
-    assert three["zone"].knows("zone", "from-the-top")
-    up = await three["governed"].create_policy("governed", "from-below")
+    assert three_levels["zone"].knows("zone", "from-the-top")
+    up = await three_levels["governed"].create_policy("governed", "from-below")
     assert up.receipt.controller == "region-control"
 
 
-async def test_a_request_is_executed_once_however_often_it_is_forwarded(three: Tree) -> None:
-    first = await three["global"].create_policy("zone", "once", request_id="request-1")
-    again = await three["global"].create_policy("zone", "once", request_id="request-1")
-    nearer = await three["region"].create_policy("zone", "once", request_id="request-1")
+async def test_a_request_is_executed_once_however_often_it_is_forwarded(three_levels: ControllerTree) -> None:
+    first = await three_levels["global"].create_policy("zone", "once", request_id="request-1")
+    again = await three_levels["global"].create_policy("zone", "once", request_id="request-1")
+    nearer = await three_levels["region"].create_policy("zone", "once", request_id="request-1")
     assert not first.receipt.repeated_request
     assert again.receipt.repeated_request
     assert nearer.receipt.repeated_request
     assert first.policy.etag == again.policy.etag == nearer.policy.etag
 
 
-async def test_rejection_from_the_master_arrives_unchanged(three: Tree) -> None:
-    await three["zone"].create_policy("zone", "taken")
+async def test_rejection_from_the_master_arrives_unchanged(three_levels: ControllerTree) -> None:
+    await three_levels["zone"].create_policy("zone", "taken")
     with pytest.raises(grpc.aio.AioRpcError) as near:
-        await three["zone"].create_policy("zone", "taken")
+        await three_levels["zone"].create_policy("zone", "taken")
     with pytest.raises(grpc.aio.AioRpcError) as far:
-        await three["global"].create_policy("zone", "taken")
+        await three_levels["global"].create_policy("zone", "taken")
     statuses: list[status_pb2.Status] = []
     for caught in (near, far):
         status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
@@ -77,9 +77,9 @@ async def test_rejection_from_the_master_arrives_unchanged(three: Tree) -> None:
     assert far.value.code() is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_child_can_forward_only_for_its_own_subtree(childless: Tree) -> None:
+async def test_child_can_forward_only_for_its_own_subtree(childless: ControllerTree) -> None:
     for via in ([], ["x"], ["global-control", "zone-control"], ["zone-control", "x"]):
-        child = PlayedChild(childless["global"], "zone-control", "zone")
+        child = ScriptedChild(childless["global"], "zone-control", "zone")
         await child.begin()
         forward = sync_pb2.Forward(
             id=1,
@@ -111,8 +111,8 @@ async def test_child_can_forward_only_for_its_own_subtree(childless: Tree) -> No
         ("oidc:alice@corp", ["group:noc@corp"] * (MAX_GROUPS + 1)),
     ],
 )
-async def test_invalid_names_are_not_forwarded(childless: Tree, principal: str, groups: list[str]) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_invalid_names_are_not_forwarded(childless: ControllerTree, principal: str, groups: list[str]) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(
         forward=sync_pb2.Forward(
@@ -134,10 +134,12 @@ async def test_invalid_names_are_not_forwarded(childless: Tree, principal: str, 
 @pytest.mark.parametrize(
     ("issued_by", "good"), [("", True), ("zone", True), ("global", False), ("sibling", False), ("no such", False)]
 )
-async def test_child_cannot_forward_for_users_of_other_domains(childless: Tree, issued_by: str, good: bool) -> None:
+async def test_child_cannot_forward_for_users_of_other_domains(
+    childless: ControllerTree, issued_by: str, good: bool
+) -> None:
     """A zone in hostile hands names the region's admin: not even for a write in the zone."""
     top = childless["global"]
-    child = PlayedChild(top, "zone-control", "zone")
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin()
     await child.send(
         forward=sync_pb2.Forward(
@@ -164,8 +166,8 @@ async def test_child_cannot_forward_for_users_of_other_domains(childless: Tree, 
     child.call.cancel()
 
 
-async def test_a_child_may_not_write_beyond_its_subtree_in_its_own_name(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_a_child_may_not_write_beyond_its_subtree_in_its_own_name(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     forward = sync_pb2.Forward(
         id=7,
@@ -183,8 +185,8 @@ async def test_a_child_may_not_write_beyond_its_subtree_in_its_own_name(childles
     child.call.cancel()
 
 
-async def test_forwarding_loop_is_stopped(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_forwarding_loop_is_stopped(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(
         forward=sync_pb2.Forward(
@@ -202,8 +204,8 @@ async def test_forwarding_loop_is_stopped(childless: Tree) -> None:
     child.call.cancel()
 
 
-async def test_unknown_method_and_malformed_request_are_rejected(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_unknown_method_and_malformed_request_are_rejected(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     expected = {
         "/no.such.Service/Method": (b"", grpc.StatusCode.UNIMPLEMENTED),
@@ -225,22 +227,22 @@ async def test_unknown_method_and_malformed_request_are_rejected(childless: Tree
     child.call.cancel()
 
 
-async def test_partition_at_a_later_hop_is_treated_like_one_at_the_next_hop(three: Tree) -> None:
-    await three["zone"].stop()
-    await until(lambda: "zone-control" not in three["region"].links.children, "the end of the link")
-    assert three["region"].session_up()
-    far = await three["global"].create_policy("zone", "from-the-top", request_id="r-1")
+async def test_partition_at_a_later_hop_is_treated_like_one_at_the_next_hop(three_levels: ControllerTree) -> None:
+    await three_levels["zone"].stop()
+    await until(lambda: "zone-control" not in three_levels["region"].links.children, "the end of the link")
+    assert three_levels["region"].session_up()
+    far = await three_levels["global"].create_policy("zone", "from-the-top", request_id="r-1")
     assert (far.receipt.controller, far.receipt.unconfirmed) == ("global-control", True)
-    again = await three["global"].create_policy("zone", "from-the-top", request_id="r-1")
+    again = await three_levels["global"].create_policy("zone", "from-the-top", request_id="r-1")
     assert again.receipt.repeated_request
 
-    await three["zone"].start()
-    await until(lambda: three["zone"].knows("zone", "from-the-top"), "the write at its master")
-    after = await three["global"].create_policy("zone", "after-the-cut")
+    await three_levels["zone"].start()
+    await until(lambda: three_levels["zone"].knows("zone", "from-the-top"), "the write at its master")
+    after = await three_levels["global"].create_policy("zone", "after-the-cut")
     assert after.receipt.controller == "zone-control"
 
 
-async def test_oversized_request_is_rejected_without_closing_the_link(pair: Tree) -> None:
+async def test_oversized_request_is_rejected_without_closing_the_link(pair: ControllerTree) -> None:
     session = await until(lambda: pair["global"].links.children.get("zone-control"), "the child's session")
     request = policy_pb2.CreatePolicyRequest(
         domain="zone",
@@ -255,7 +257,7 @@ async def test_oversized_request_is_rejected_without_closing_the_link(pair: Tree
 
 
 async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_partition(tmp_path: Path) -> None:
-    async with tree_in(tmp_path / "levels") as tree:
+    async with run_controller_tree(tmp_path / "levels") as tree:
         tree.add("global")
         link = MemoryLink(tree["global"].address)
         tree.add("region", "global", dial=link.address)
@@ -278,7 +280,7 @@ async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a
         await tree.stop()
 
 
-async def test_restarted_child_immediately_learns_upstream_durability(tree: Tree) -> None:
+async def test_restarted_child_immediately_learns_upstream_durability(tree: ControllerTree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")

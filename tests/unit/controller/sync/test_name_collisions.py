@@ -29,16 +29,16 @@ from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from tests.support.processes.starter import free_port
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
 CLASH = attention_pb2.ATTENTION_KIND_NAME_COLLISION
 
 
 @pytest.fixture
-async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
+async def siblings(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """Two regions below the root, not started yet."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         tree.add("a", "global")
         tree.add("b", "global")
@@ -86,7 +86,9 @@ async def in_sync(place: Controller, mark: str) -> None:
     await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
 
 
-async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(siblings: Tree) -> None:
+async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(
+    siblings: ControllerTree,
+) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -123,7 +125,7 @@ async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resol
     assert exists(root.replica.state, "staging", "domains/staging")
 
 
-async def test_collision_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
+async def test_collision_from_before_a_restart_is_found_by_the_next_session(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -151,7 +153,7 @@ async def carry(exporter: Controller, importer: Controller, directory: Path) -> 
         return (await taking.run(volume)).outcome
 
 
-async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path: Path) -> None:
+async def test_bundles_report_a_collision_to_both_sides(siblings: ControllerTree, tmp_path: Path) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -173,7 +175,9 @@ async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path
 
 
 @pytest.mark.parametrize("zone_of_b", ["edge", "other"])
-async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(siblings: Tree, zone_of_b: str) -> None:
+async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
+    siblings: ControllerTree, zone_of_b: str
+) -> None:
     """With the same domain, too, both write streams with the same names."""
     first = siblings.add("edge", "a")
     await siblings.start()
@@ -207,7 +211,7 @@ async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(sib
     ],
 )
 async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
-    siblings: Tree, change: dict[str, Any], said: str
+    siblings: ControllerTree, change: dict[str, Any], said: str
 ) -> None:
     root, b = siblings["global"], siblings["b"]
     await siblings.start()
@@ -221,7 +225,7 @@ async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
         assert not keys.list_granted_domains("zone-control")
 
 
-async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: Tree) -> None:
+async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: ControllerTree) -> None:
     await siblings.start()
     root = siblings["global"]
     await create_domain(root, "zone", "global")
@@ -235,7 +239,7 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     assert not root.replica.state.keys.list_granted_domains("zone-control")
 
 
-async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(siblings: Tree) -> None:
+async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")
@@ -263,7 +267,7 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     assert await gateway(root) == ("b", "of b")
 
 
-async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(siblings: Tree) -> None:
+async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")

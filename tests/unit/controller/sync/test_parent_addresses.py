@@ -9,12 +9,12 @@ from controller.config.sections import ListenSection
 from controller.sync.parent_addresses import RECORD_NAME
 from souverix.v1.replica_pb2 import ReplicaAddresses
 from tests.support.processes.starter import free_port
-from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
 from tools.lab.waiting import until
 
 
 async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
         first, second = top.address, f"127.0.0.1:{free_port()}"
@@ -31,12 +31,12 @@ async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: P
 
 
 async def test_child_that_connects_later_receives_the_addresses(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         tree.add("zone", "global")
         await top.start()
         await until(lambda: "zone" in top.state.authority.records)
         top.links.advertise(ReplicaAddresses(controllers=["127.0.0.1:1"]))
-        later = PlayedChild(top, "zone-control", "zone")
+        later = ScriptedChild(top, "zone-control", "zone")
         await later.begin()
         assert (await later.receive("replicas")).controllers == ["127.0.0.1:1"]

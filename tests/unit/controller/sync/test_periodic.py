@@ -18,16 +18,16 @@ from souverix.v1 import attention_pb2, command_pb2, controller_pb2, domain_pb2, 
 from souverix.v1.connectivity_pb2 import ConnectivityMode, LinkState
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 INTERVAL_S = 900
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """global ── area ┄┄ region, with a node. Only the region's own settings say that it syncs periodically."""
-    async with tree_in(tmp_path) as running:
+    async with run_controller_tree(tmp_path) as running:
         top = running.add("global")
         running.add("area", "global")
         region = running.add("region", "area")
@@ -40,7 +40,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield running
 
 
-async def sync(tree: Tree) -> None:
+async def sync(tree: ControllerTree) -> None:
     """Makes the region sync now, and waits until the top knows of it."""
     top, began_ms = tree["global"], get_current_freshness(tree["global"].replica).now_ms
     async for _ in tree["region"].links.sync_now(20):
@@ -71,7 +71,7 @@ async def issue(place: Controller, **fields: Any) -> Any:
     return (await place.api.issue_command(request, as_caller())).command
 
 
-async def test_every_level_shows_the_region_on_time_even_after_a_parent_restart(tree: Tree) -> None:
+async def test_every_level_shows_the_region_on_time_even_after_a_parent_restart(tree: ControllerTree) -> None:
     top, area, region = tree.places.values()
     for _ in range(2):
         for place, far in ((top, "region"), (area, "region"), (region, "area")):
@@ -88,7 +88,7 @@ async def test_every_level_shows_the_region_on_time_even_after_a_parent_restart(
         await until(lambda: top.links.link_up(area.name), "the link to the area")
 
 
-async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(tree: Tree) -> None:
+async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(tree: ControllerTree) -> None:
     top, area, region = tree.places.values()
     await region.stop()
     await top.stop()
@@ -106,7 +106,7 @@ async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(
     assert not any("overdue" in cause for cause in await cut_off_at(top))
 
 
-async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: Tree) -> None:
+async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: ControllerTree) -> None:
     top, region = tree["global"], tree["region"]
     await region.write(Key("region", "nodes/n1", LIFECYCLE), LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
     away = LinkState(mode=ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED, since={"seconds": 1})
@@ -119,7 +119,7 @@ async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: Tree
     assert item.HasField("unreachable_since_time")
 
 
-async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(tree: Tree) -> None:
+async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(tree: ControllerTree) -> None:
     top = tree["global"]
     short = await issue(top, ttl={"seconds": 300})
     assert [(wait.node_count, wait.expires_first) for wait in short.waits] == [(1, True)]
@@ -141,7 +141,7 @@ def has(place: Controller, command: Any) -> bool:
     return command.name in set(place.state.iter_subjects("region", "commands"))
 
 
-async def test_node_event_freshness_depends_only_on_its_own_domain(tree: Tree) -> None:
+async def test_node_event_freshness_depends_only_on_its_own_domain(tree: ControllerTree) -> None:
     top = tree["global"]
     await top.create_node("near", "global")
     await top.clock.advance(seconds=30)
@@ -150,13 +150,15 @@ async def test_node_event_freshness_depends_only_on_its_own_domain(tree: Tree) -
     assert near.as_of_time.seconds - far.as_of_time.seconds > 25
 
 
-async def test_dry_run_also_warns(tree: Tree) -> None:
+async def test_dry_run_also_warns(tree: ControllerTree) -> None:
     command = await issue(tree["global"], ttl={"seconds": 300}, validate_only=True)
     assert [wait.expires_first for wait in command.waits] == [True]
 
 
 @pytest.mark.parametrize(("next_s", "interval_s"), [(1, -(10**11)), (1, 3 * 10**11), (253_402_300_799, 900)])
-async def test_extreme_child_schedule_does_not_break_commands(tree: Tree, next_s: int, interval_s: int) -> None:
+async def test_extreme_child_schedule_does_not_break_commands(
+    tree: ControllerTree, next_s: int, interval_s: int
+) -> None:
     top, area, region = tree.places.values()
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
     link = facts_pb2.PeerLink(
@@ -173,7 +175,7 @@ async def test_extreme_child_schedule_does_not_break_commands(tree: Tree, next_s
     [(24, "AT_LEAST_ONCE", True), (24, "AT_MOST_ONCE", False), (720, "AT_LEAST_ONCE", False)],
 )
 async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
-    tree: Tree, hours: int, semantics: str, is_reached: bool
+    tree: ControllerTree, hours: int, semantics: str, is_reached: bool
 ) -> None:
     top, area, region = tree.places.values()
     key = Key("region", f"controllers/{region.name}", PEER_LINK)
@@ -190,7 +192,7 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
 
 
 async def test_region_sync_does_not_refresh_an_air_gapped_zone(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         region = tree.add("region", "global", sync=SyncSection("periodic"))
         zone = tree.add("zone", "region", sync=SyncSection("manual"), dial="127.0.0.1:1")

@@ -33,61 +33,66 @@ from souverix.v1 import (
 )
 from tests.support.builders.components import app
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree
-from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
+from tests.unit.controller.linked_federation import ControllerTree
+from tests.unit.controller.sync.blob_steps import (
+    acknowledged_sequence,
+    blob_store,
+    write_domain_description,
+    write_inventory,
+)
 from tools.lab.waiting import DEADLINE_S, until
 
 
-async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
+async def keep(pair: ControllerTree, kind: data_policy_pb2.DataKind) -> None:
     """Declares what the zone keeps, and waits until the domain above knows it."""
-    await describe(pair["zone"], domain_pb2.DomainSpec(parent="global", restricted_data=[kind]))
+    await write_domain_description(pair["zone"], domain_pb2.DomainSpec(parent="global", restricted_data=[kind]))
     state = pair["global"].replica.state
     await until(lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above")
 
 
-def refusals(place: Controller) -> list[str]:
+def audited_denials(place: Controller) -> list[str]:
     """The reasons of all refusals in the controller's audit log."""
     records = [item.write.body() for item in place.replica.state.audits]
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]
 
 
-async def test_restricted_chunks_stay_local_and_their_event_is_acknowledged(pair: Tree) -> None:
+async def test_restricted_chunks_stay_local_and_their_event_is_acknowledged(pair: ControllerTree) -> None:
     zone, top = pair["zone"], pair["global"]
     await keep(pair, BLOBS)
-    stream = await observe(zone, "n1", b"secret")
-    await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
-    assert await store_of(top).missing([sha256_digest(b"secret")])
-    assert refusals(zone) == []
+    stream = await write_inventory(zone, "n1", b"secret")
+    await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
+    assert await blob_store(top).missing([sha256_digest(b"secret")])
+    assert audited_denials(zone) == []
 
 
 async def test_parent_request_for_restricted_data_is_rejected_and_audited(
-    pair: Tree, monkeypatch: pytest.MonkeyPatch
+    pair: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone, top = pair["zone"], pair["global"]
     monkeypatch.setattr(blobs.BlobExchange, "_is_restricted", lambda self, domain: False)
     await keep(pair, BLOBS)
-    stream = await observe(zone, "n1", b"secret")
-    await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
-    assert await store_of(top).missing([sha256_digest(b"secret")])
-    await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
+    stream = await write_inventory(zone, "n1", b"secret")
+    await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
+    assert await blob_store(top).missing([sha256_digest(b"secret")])
+    await until(lambda: audited_denials(zone) == ["DATA_RESTRICTED"], "the audit entry")
 
 
-async def test_parent_cannot_request_individual_runs_of_restricted_observations(pair: Tree) -> None:
+async def test_parent_cannot_request_individual_runs_of_restricted_observations(pair: ControllerTree) -> None:
     zone, top = pair["zone"], pair["global"]
     await keep(pair, OBSERVATIONS)
-    stream = await observe(zone, "n1", b"secret")
+    stream = await write_inventory(zone, "n1", b"secret")
     question = sync_pb2.ShowRun(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
     top.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
-    await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
+    await until(lambda: audited_denials(zone) == ["DATA_RESTRICTED"], "the audit entry")
     assert top.replica.state.received(stream) == 0
 
 
-async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: Tree) -> None:
+async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: ControllerTree) -> None:
     zone, top = pair["zone"], pair["global"]
     create = node_pb2.CreateNodeRequest(node_id="n1", domain="zone")
     await zone.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     await keep(pair, OBSERVATIONS)
-    await observe(zone, "n1", b"secret")
+    await write_inventory(zone, "n1", b"secret")
     spec = node_pb2.NodeSpec(display_name="N")
     change = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=spec))
     for place, is_shown in [(top, False), (zone, True)]:
@@ -108,7 +113,7 @@ async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: Tr
     ],
 )
 async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
-    pair: Tree, owner: str, kind: data_policy_pb2.DataKind, text: str, count: int
+    pair: ControllerTree, owner: str, kind: data_policy_pb2.DataKind, text: str, count: int
 ) -> None:
     zone, place = pair["zone"], pair[owner]
     await zone.create_node("n1", "zone")
@@ -129,7 +134,7 @@ async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
     assert sum(wave.deferred for wave in run.waves) == count
 
 
-async def test_only_callers_in_the_domain_can_download_restricted_data(pair: Tree) -> None:
+async def test_only_callers_in_the_domain_can_download_restricted_data(pair: ControllerTree) -> None:
     replica = pair["zone"].replica
     await keep(pair, BLOBS)
     with pytest.raises(DataRestricted, match="user:alice belongs to domain global"):
@@ -140,11 +145,11 @@ async def test_only_callers_in_the_domain_can_download_restricted_data(pair: Tre
 
 @pytest.mark.parametrize("kind", [BLOBS, OBSERVATIONS, PAYLOADS])
 async def test_only_callers_in_the_domain_can_back_up_restricted_data(
-    pair: Tree, kind: data_policy_pb2.DataKind, tmp_path: Path
+    pair: ControllerTree, kind: data_policy_pb2.DataKind, tmp_path: Path
 ) -> None:
     zone = pair["zone"]
     await keep(pair, kind)
-    sources = BackupSources(zone.replica, store_of(zone), PayloadStore(tmp_path / "none", 0), None)
+    sources = BackupSources(zone.replica, blob_store(zone), PayloadStore(tmp_path / "none", 0), None)
     methods = BackupMethods(zone.replica, partial(BackupBuilder, sources))
 
     async def is_given(issuer: str, *, without_payloads: bool = False) -> bool:

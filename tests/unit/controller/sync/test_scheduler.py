@@ -10,12 +10,12 @@ from unittest.mock import Mock, patch
 from controller.sync.scheduler import TICK_S, TICKS_PER_ITERATION
 from federation.sync.link.heartbeats import MAX_MISSED_HEARTBEATS
 from federation.sync.settings import HEARTBEAT_MS
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 
 HEARTBEAT_S = HEARTBEAT_MS / 1000
 
 
-async def test_busy_sibling_does_not_wake_an_idle_child(tree: Tree) -> None:
+async def test_busy_sibling_does_not_wake_an_idle_child(tree: ControllerTree) -> None:
     root, busy = tree.add("global"), tree.add("busy", "global")
     tree.add("idle", "global")
     await tree.start()
@@ -35,7 +35,7 @@ async def test_busy_sibling_does_not_wake_an_idle_child(tree: Tree) -> None:
     assert session.is_in_sync
 
 
-async def test_silent_child_times_out_within_a_tick_of_the_limit(pair: Tree) -> None:
+async def test_silent_child_times_out_within_a_tick_of_the_limit(pair: ControllerTree) -> None:
     root = pair["global"]
     await root.clock.advance(seconds=30)
     uplink, driver = pair["zone"].links.parent, root.links.children["zone-control"]
@@ -50,7 +50,7 @@ async def test_silent_child_times_out_within_a_tick_of_the_limit(pair: Tree) -> 
     assert "timed out" in driver.closed.message
 
 
-async def test_many_due_sessions_are_ticked_in_slices(pair: Tree) -> None:
+async def test_many_due_sessions_are_ticked_in_slices(pair: ControllerTree) -> None:
     root, has_ticked = pair["global"], asyncio.Event()
     start_tick = Mock(side_effect=has_ticked.set)
     with contextlib.ExitStack() as sessions:

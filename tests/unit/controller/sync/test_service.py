@@ -13,7 +13,7 @@ from controller.config.sections import SyncSection
 from controller.sync.service import MAX_REPLAYS, MIN_REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import AppliedCommit
 from souverix.internal.v1 import sync_pb2
-from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import DEADLINE_S, until
 
 MANY = MIN_REPLAY_EVENTS + 1
@@ -40,14 +40,14 @@ def test_old_session_does_not_free_a_slot_taken_over_by_a_newer_one() -> None:
     assert not replaying
 
 
-async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Tree) -> None:
+async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: ControllerTree) -> None:
     top = tree.add("global")
     for number in range(MAX_REPLAYS + 2):
         tree.add(f"z{number}", "global")
     await top.start()
 
-    def child(number: int) -> PlayedChild:
-        return PlayedChild(top, f"z{number}-control", f"z{number}")
+    def child(number: int) -> ScriptedChild:
+        return ScriptedChild(top, f"z{number}-control", f"z{number}")
 
     children = [child(number) for number in range(MAX_REPLAYS)]
     for played in children:
@@ -72,9 +72,9 @@ async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Tree
         played.call.cancel()
 
 
-async def test_child_that_stops_reading_is_disconnected(childless: Tree) -> None:
+async def test_child_that_stops_reading_is_disconnected(childless: ControllerTree) -> None:
     top, zone = childless["global"], childless["zone"]
-    child = PlayedChild(top, "zone-control", "zone")
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin()
     held = top.links.children["zone-control"]
     chunk = sync_pb2.Frame(chunk=sync_pb2.Chunk(digest="d", data=b"x" * 250_000))
@@ -91,16 +91,16 @@ async def test_child_that_stops_reading_is_disconnected(childless: Tree) -> None
     child.call.cancel()
 
 
-async def test_goodbye_is_delivered_and_the_rpc_ends(childless: Tree) -> None:
+async def test_goodbye_is_delivered_and_the_rpc_ends(childless: ControllerTree) -> None:
     top = childless["global"]
-    child = PlayedChild(top, "zone-control", "zone")
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin()
     top.links.children["zone-control"].close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "enough")
     assert (await child.receive("goodbye")).message == "enough"
     assert await child.ended()
 
 
-async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tree: Tree) -> None:
+async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tree: ControllerTree) -> None:
     tree.add("global")
     tree.add("zone", "global", sync=SyncSection(mode="manual"))
     await tree.start()
@@ -127,11 +127,13 @@ def lasting_tasks() -> int:
     return sum(getattr(each, "__qualname__", "") not in waits for each in coroutines)
 
 
-async def test_two_hundred_interrupted_sessions_leak_nothing(childless: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_two_hundred_interrupted_sessions_leak_nothing(
+    childless: ControllerTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
     top, zone = childless["global"], childless["zone"]
 
     async def cut(number: int) -> None:
-        child = PlayedChild(top, "zone-control", "zone")
+        child = ScriptedChild(top, "zone-control", "zone")
         if number % 3:
             await child.compare()
         elif number % 2:

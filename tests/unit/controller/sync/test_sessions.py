@@ -15,24 +15,24 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.support.fakes.memory_channel import MemoryLink
-from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
 
-async def test_child_learns_its_tree_position_at_first_contact(pair: Tree) -> None:
+async def test_child_learns_its_tree_position_at_first_contact(pair: ControllerTree) -> None:
     record = pair["zone"].replica.state.authority.records["zone"]
     assert record.master_of_record == "zone-control"
     assert pair["zone"].replica.state.authority.get_path("zone") == ("global", "zone")
 
 
-async def test_events_flow_both_ways(pair: Tree) -> None:
+async def test_events_flow_both_ways(pair: ControllerTree) -> None:
     await pair["global"].create_policy("global", "from-above")
     await pair["zone"].create_policy("zone", "from-below")
     await until(lambda: pair["zone"].knows("global", "from-above"), "the parent's policy below")
     await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
 
 
-async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(tree: Tree) -> None:
+async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(tree: ControllerTree) -> None:
     top, region = tree.add("global"), tree.add("region", "global")
     tree.add("island", "region")
     await top.start()
@@ -45,7 +45,7 @@ async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(t
     assert region.links.known_until_s("island-control", 0) is None
 
 
-async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None:
+async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTree) -> None:
     tree.add("global")
     link = MemoryLink(tree["global"].address)
     tree.add("zone", "global", dial=link.address)
@@ -78,8 +78,8 @@ async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None
     await tree.stop()
 
 
-async def test_unregistered_controller_is_rejected_as_unknown(childless: Tree) -> None:
-    stranger = PlayedChild(childless["global"], "stranger", "zone")
+async def test_unregistered_controller_is_rejected_as_unknown(childless: ControllerTree) -> None:
+    stranger = ScriptedChild(childless["global"], "stranger", "zone")
     await stranger.greet()
     goodbye = await stranger.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
@@ -87,24 +87,24 @@ async def test_unregistered_controller_is_rejected_as_unknown(childless: Tree) -
     assert await stranger.ended()
 
 
-async def test_incompatible_child_receives_the_supported_versions(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_incompatible_child_receives_the_supported_versions(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.greet(versions=[99])
     assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_VERSION
     assert await child.ended()
 
 
-async def test_standby_reports_that_it_is_not_the_leader(childless: Tree) -> None:
+async def test_standby_reports_that_it_is_not_the_leader(childless: ControllerTree) -> None:
     top = childless["global"]
     with patch.object(top.replica, "journal", side_effect=JournalClosed("a standby")):
-        child = PlayedChild(top, "zone-control", "zone")
+        child = ScriptedChild(top, "zone-control", "zone")
         assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_NOT_LEADER
         assert await child.ended()
 
 
-async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childless: Tree) -> None:
+async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childless: ControllerTree) -> None:
     top, zone = childless["global"], childless["zone"]
-    child = PlayedChild(top, "zone-control", "zone")
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin()
     await top.log.leases[-1].release()
     goodbye = await child.receive("goodbye")
@@ -115,11 +115,11 @@ async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childl
     await until(lambda: top.knows("zone", "afterwards"), "a write after the change of leader")
 
 
-async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: Tree) -> None:
+async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: ControllerTree) -> None:
     top = childless["global"]
-    first = PlayedChild(top, "zone-control", "zone")
+    first = ScriptedChild(top, "zone-control", "zone")
     await first.begin()
-    second = PlayedChild(top, "zone-control", "zone")
+    second = ScriptedChild(top, "zone-control", "zone")
     await second.begin()
     goodbye = await first.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_REPLACED
@@ -131,9 +131,9 @@ async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: Tree
     ("frame", "why"), [({"ack": sync_pb2.Ack()}, "unexpected frame ack"), ({}, "unexpected frame none")]
 )
 async def test_unexpected_frame_closes_the_session_with_a_reason(
-    childless: Tree, frame: dict[str, object], why: str
+    childless: ControllerTree, frame: dict[str, object], why: str
 ) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.send(**frame)
     goodbye = await child.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
@@ -141,7 +141,7 @@ async def test_unexpected_frame_closes_the_session_with_a_reason(
     assert await child.ended()
 
 
-async def test_malformed_frame_closes_only_the_session(pair: Tree) -> None:
+async def test_malformed_frame_closes_only_the_session(pair: ControllerTree) -> None:
     top = pair["global"]
     call: Any = top.channel.stream_stream("/souverix.internal.v1.SyncService/Connect")()
     await call.write(b"\xff\xff\xff no message")
@@ -153,8 +153,8 @@ async def test_malformed_frame_closes_only_the_session(pair: Tree) -> None:
     await until(lambda: top.knows("zone", "unharmed"), "the other session goes on")
 
 
-async def test_empty_runs_frame_closes_the_session(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_empty_runs_frame_closes_the_session(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(runs=sync_pb2.Runs())
     goodbye = await child.receive("goodbye")
@@ -162,9 +162,9 @@ async def test_empty_runs_frame_closes_the_session(childless: Tree) -> None:
     assert "empty event frame" in goodbye.message
 
 
-async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> None:
+async def test_quarantined_run_blocks_only_its_own_stream(childless: ControllerTree) -> None:
     top = childless["global"]
-    child = PlayedChild(top, "zone-control", "zone")
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin()
     held = top.links.children["zone-control"]
     bad = StreamId("zone", Origin("forger", "1"), Lane.STATE)
@@ -185,7 +185,7 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> No
 
 
 async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_session(
-    pair: Tree, caplog: pytest.LogCaptureFixture
+    pair: ControllerTree, caplog: pytest.LogCaptureFixture
 ) -> None:
     top, zone = pair["global"], pair["zone"]
     session = zone.links.parent
@@ -198,20 +198,20 @@ async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_s
 
 
 @pytest.mark.parametrize(("replica", "goes_on"), [("r1", True), ("r2", False)])
-async def test_link_survives_a_peer_certificate_change(childless: Tree, replica: str, goes_on: bool) -> None:
+async def test_link_survives_a_peer_certificate_change(childless: ControllerTree, replica: str, goes_on: bool) -> None:
     links = childless["global"].links
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin(replica="r1")
     await child.send(heartbeat=sync_pb2.Heartbeat(level=True))
     since_s = await until(lambda: links.in_sync_since_s("zone-control"), "all that the child had")
     links.children["zone-control"].certificate = "earlier"
-    successor = PlayedChild(childless["global"], "zone-control", "zone")
+    successor = ScriptedChild(childless["global"], "zone-control", "zone")
     await successor.begin(replica=replica)
     assert links.in_sync_since_s("zone-control") == (since_s if goes_on else None)
 
 
-async def test_gap_closes_the_session_so_that_positions_are_compared_again(childless: Tree) -> None:
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+async def test_gap_closes_the_session_so_that_positions_are_compared_again(childless: ControllerTree) -> None:
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     stream = stream_to_message(StreamId("zone", Origin("hasty", "1"), Lane.STATE))
     seal = event_pb2.Seal(sequence=5, chain_hash=b"x", key_id="none")
@@ -221,7 +221,7 @@ async def test_gap_closes_the_session_so_that_positions_are_compared_again(child
     assert await child.ended()
 
 
-async def test_request_to_truncate_unknown_events_closes_the_session(pair: Tree) -> None:
+async def test_request_to_truncate_unknown_events_closes_the_session(pair: ControllerTree) -> None:
     """The parent sends nothing more after its demand, so the link would stand still."""
     zone, top = pair["zone"], pair["global"]
     first = top.links.children[zone.name]

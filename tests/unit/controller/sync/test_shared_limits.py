@@ -17,7 +17,7 @@ from federation.events.identifiers import Lane, Origin, StreamId
 from federation.sync.link.transport import MAX_WAITING_FRAMES
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 
 
 @contextmanager
@@ -36,9 +36,9 @@ def stalled(target: object, method: str) -> Iterator[AsyncMock]:
             resumed.set()
 
 
-async def flood(parent: Controller, domain: str, frames: list[sync_pb2.Frame]) -> PlayedChild:
+async def flood(parent: Controller, domain: str, frames: list[sync_pb2.Frame]) -> ScriptedChild:
     """Connects as the controller of `domain`, and sends `frames` in one packet."""
-    child = PlayedChild(parent, f"{domain}-control", domain)
+    child = ScriptedChild(parent, f"{domain}-control", domain)
     await child.begin()
     await child.send(packet={"frames": [frame.SerializeToString() for frame in frames]})
     await parent.idle()
@@ -52,7 +52,7 @@ def build_pruned_frame(domain: str) -> sync_pb2.Frame:
     return sync_pb2.Frame(runs={"runs": [run]})
 
 
-async def test_children_share_the_journal_slots_and_return_them(tree: Tree) -> None:
+async def test_children_share_the_journal_slots_and_return_them(tree: ControllerTree) -> None:
     root, domains = tree.add("global"), [f"zone{number}" for number in range(5)]
     for domain in domains:
         tree.add(domain, "global")
@@ -76,14 +76,14 @@ async def test_children_share_the_journal_slots_and_return_them(tree: Tree) -> N
             await slots.acquire()
 
 
-async def test_child_cannot_queue_unlimited_frames(childless: Tree) -> None:
+async def test_child_cannot_queue_unlimited_frames(childless: ControllerTree) -> None:
     root = childless["global"]
     with stalled(root.replica.journal(), "submit"):
         child = await flood(root, "zone", [build_pruned_frame("zone")] * 5000)
         assert "too many frames" in (await child.receive("goodbye")).message
 
 
-async def test_child_cannot_flood_the_uplink_with_durability_waits(tree: Tree) -> None:
+async def test_child_cannot_flood_the_uplink_with_durability_waits(tree: ControllerTree) -> None:
     root, region = tree.add("global"), tree.add("region", "global")
     zone = tree.add("zone", "region")
     await tree.start()
@@ -102,7 +102,7 @@ async def test_child_cannot_flood_the_uplink_with_durability_waits(tree: Tree) -
     assert root.replica.durability.has_waiters
 
 
-async def test_concurrent_log_reads_are_limited(childless: Tree) -> None:
+async def test_concurrent_log_reads_are_limited(childless: ControllerTree) -> None:
     replica = childless["global"].replica
     with patch.object(RecentCommits, "since", return_value=None), stalled(replica.log, "read") as read:
         reads = [asyncio.create_task(replica.read_commits(0, 1)) for _ in range(3 * MAX_CONCURRENT_READS)]
@@ -113,7 +113,7 @@ async def test_concurrent_log_reads_are_limited(childless: Tree) -> None:
     assert all(await asyncio.gather(*reads[MAX_CONCURRENT_READS:]))
 
 
-async def test_fork_searches_of_one_child_are_serialized_and_limited(pair: Tree) -> None:
+async def test_fork_searches_of_one_child_are_serialized_and_limited(pair: ControllerTree) -> None:
     root, uplink = pair["global"], pair["zone"].links.parent
     assert uplink is not None
     await root.clock.advance(seconds=30)

@@ -15,13 +15,13 @@ from federation.sync.pacing import BURST
 from souverix.v1 import controller_pb2, node_pb2
 from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 
 REPORT = Key("zone", "nodes/n1", ACTUAL_STATE)
 
 
 @pytest.fixture
-async def zone(tree: Tree) -> AsyncIterator[Controller]:
+async def zone(tree: ControllerTree) -> AsyncIterator[Controller]:
     """It commits twenty reports a second."""
     tree.add("global")
     zone = tree.add("zone", "global")

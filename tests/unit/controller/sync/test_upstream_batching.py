@@ -17,7 +17,7 @@ from federation.sync.pacing import BURST
 from souverix.internal.v1 import assignment_pb2, facts_pb2, sync_pb2
 from souverix.v1 import command_pb2, revocation_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import PlayedChild, Tree
+from tests.unit.controller.linked_federation import ControllerTree, ScriptedChild
 from tools.lab.waiting import until
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Ke
     return Key(node, reply.command.name, COMMAND)
 
 
-async def immediately(tree: Tree, call: Awaitable[T]) -> T:
+async def immediately(tree: ControllerTree, call: Awaitable[T]) -> T:
     """Runs `call` and everything that it causes, without advancing the clock."""
     task = asyncio.ensure_future(call)
     await tree["global"].idle()
@@ -40,7 +40,7 @@ async def immediately(tree: Tree, call: Awaitable[T]) -> T:
     return task.result()
 
 
-async def saturate(tree: Tree) -> None:
+async def saturate(tree: ControllerTree) -> None:
     """Issues commands until both links hold some back."""
     for child, parent in (("zone", "region"), ("region", "global")):
         for _ in range(BURST + 1):
@@ -49,7 +49,7 @@ async def saturate(tree: Tree) -> None:
 
 
 @pytest.fixture
-async def idle(tree: Tree) -> Tree:
+async def idle(tree: ControllerTree) -> ControllerTree:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")
@@ -61,12 +61,12 @@ async def idle(tree: Tree) -> Tree:
 
 
 @pytest.fixture
-async def busy(idle: Tree) -> Tree:
+async def busy(idle: ControllerTree) -> ControllerTree:
     await saturate(idle)
     return idle
 
 
-async def test_steady_commands_share_commits_at_the_root(busy: Tree) -> None:
+async def test_steady_commands_share_commits_at_the_root(busy: ControllerTree) -> None:
     root, commands = busy["global"], []
     first_offset = root.state.next_offset
     for _ in range(90):
@@ -78,7 +78,7 @@ async def test_steady_commands_share_commits_at_the_root(busy: Tree) -> None:
     assert root.state.next_offset - first_offset <= len(commands) / 5
 
 
-async def test_link_that_became_idle_delays_nothing(busy: Tree) -> None:
+async def test_link_that_became_idle_delays_nothing(busy: ControllerTree) -> None:
     await busy["zone"].clock.advance(seconds=2 * TICK_S)
     for _ in range(3):
         for _ in range(BURST // 2):
@@ -87,14 +87,14 @@ async def test_link_that_became_idle_delays_nothing(busy: Tree) -> None:
 
 
 @pytest.mark.parametrize(("source", "target"), [("zone", "global"), ("global", "zone")])
-async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -> None:
+async def test_revocation_is_not_delayed(busy: ControllerTree, source: str, target: str) -> None:
     request = revocation_pb2.RevokeCertificateRequest(domain=source, fingerprint="a" * 64, reason="stolen")
     reply = await immediately(busy, busy[source].api.revoke_certificate(request, as_caller()))
     key = Key(source, reply.revocation.name.removeprefix(f"domains/{source}/"), REVOCATION)
     assert busy[target].body(*key)
 
 
-async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
+async def test_rollout_steps_and_progress_are_batched(busy: ControllerTree) -> None:
     step = Key("zone", "nodes/zone", NODE_ASSIGNMENT)
     await immediately(busy, busy["zone"].write(step, assignment_pb2.NodeAssignment(generation=1)))
     await immediately(busy, busy["zone"].write(RUN, facts_pb2.RolloutRun(waves=[{"updating": 1}])))
@@ -104,7 +104,7 @@ async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
     assert all(busy["global"].body(*key) for key in (step, RUN))
 
 
-async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: Tree) -> None:
+async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: ControllerTree) -> None:
     for record in (
         facts_pb2.RolloutRun(waves=[{"ready": 1}], needed=1),
         facts_pb2.RolloutRun(waves=[{"succeeded": 1}]),
@@ -115,7 +115,7 @@ async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: Tree) -
         assert busy["global"].body(*RUN) == record
 
 
-async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: Tree) -> None:
+async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: ControllerTree) -> None:
     for _ in range(2 * BURST):
         command = await immediately(busy, issue(busy["global"]))
         assert busy["zone"].body(*command)
@@ -127,26 +127,26 @@ async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: Tr
 
 
 @pytest.mark.parametrize("level", ["region", "global"])
-async def test_durable_write_is_not_delayed_and_batching_resumes(busy: Tree, level: str) -> None:
+async def test_durable_write_is_not_delayed_and_batching_resumes(busy: ControllerTree, level: str) -> None:
     command = await immediately(busy, issue(busy["zone"], durable_at=level))
     assert busy[level].body(*command)
     await saturate(busy)
 
 
-async def test_durable_retry_flushes_the_first_attempt(busy: Tree) -> None:
+async def test_durable_retry_flushes_the_first_attempt(busy: ControllerTree) -> None:
     command = await immediately(busy, issue(busy["zone"], request_id="r1"))
     assert busy["global"].body(*command) is None
     await immediately(busy, issue(busy["zone"], request_id="r1", durable_at="global"))
     assert busy["global"].body(*command)
 
 
-async def test_forwarded_write_is_not_delayed(busy: Tree) -> None:
+async def test_forwarded_write_is_not_delayed(busy: ControllerTree) -> None:
     reply = await immediately(busy, busy["global"].create_policy("zone", "p1"))
     assert reply.receipt.controller == "zone-control"
     assert busy["global"].knows("zone", "p1")
 
 
-async def test_wait_is_announced_again_after_a_reconnect(idle: Tree) -> None:
+async def test_wait_is_announced_again_after_a_reconnect(idle: ControllerTree) -> None:
     await idle["global"].stop()
     durability, session = idle["region"].replica.durability, idle["zone"].links.parent
     waiting = asyncio.create_task(issue(idle["zone"], durable_at="global"))
@@ -161,9 +161,9 @@ async def test_wait_is_announced_again_after_a_reconnect(idle: Tree) -> None:
     assert not durability.has_waiters
 
 
-async def test_wait_ends_with_the_session(childless: Tree) -> None:
+async def test_wait_ends_with_the_session(childless: ControllerTree) -> None:
     durability = childless["global"].replica.durability
-    child = PlayedChild(childless["global"], "zone-control", "zone")
+    child = ScriptedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(durability_wait={"active": True})
     await until(lambda: durability.has_waiters, "the wait")

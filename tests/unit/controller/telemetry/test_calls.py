@@ -16,7 +16,7 @@ from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 METHOD = "souverix.v1.NodeService/GetNode"
 
 
-class Refused(Exception):
+class CallAborted(Exception):
     """How gRPC ends a handler that has refused its call."""
 
 
@@ -40,7 +40,7 @@ class Call:
 async def handler(request: str, context: Call) -> str:
     if request == "unknown":
         context.status = grpc.StatusCode.NOT_FOUND
-        raise Refused
+        raise CallAborted
     return "node"
 
 
@@ -48,7 +48,7 @@ async def test_rpc_records_a_span_in_the_callers_trace_and_a_duration() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     recorded = CallTelemetry(telemetry).instrument(f"/{METHOD}", handler)
     assert await recorded("n1", Call(trace)) == "node"
-    with pytest.raises(Refused):
+    with pytest.raises(CallAborted):
         await recorded("unknown", Call(trace))
     assert [(span.name, span.parent, span.error) for span in telemetry.spans] == [
         (METHOD, trace, ""),

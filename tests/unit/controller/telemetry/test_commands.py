@@ -12,7 +12,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import NOOP_TELEMETRY
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 TARGET = DeliveryTarget("global", "c1", "n1")
@@ -25,7 +25,7 @@ def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) 
     at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))
 
 
-def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
+def notify_last_commit(root: MemoryController, telemetry: RecordingTelemetry) -> None:
     """Tells the root's last commit."""
     assert root.last_applied is not None
     CommandTraces(telemetry, root.state, root.name).on_commit(root.last_applied)
@@ -42,7 +42,7 @@ def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
 def test_outcome_is_recorded_once_at_the_issuing_controller(state: str, by: str, told: list[str]) -> None:
     root, telemetry, trace = root_controller(), RecordingTelemetry(), new_trace()
     deliver(root, "global", state, trace, by)
-    tell(root, telemetry)
+    notify_last_commit(root, telemetry)
     assert [span.name for span in telemetry.spans] == told
     assert all(span.parent == trace for span in telemetry.spans)
 
@@ -75,11 +75,11 @@ def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
 def test_outcome_is_recorded_once_if_a_commit_has_several_delivery_steps() -> None:
     """After an outage, the runs of several commits of a zone arrive in one commit."""
     root, telemetry = root_controller(), RecordingTelemetry()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     known = len(zone.commits)
     for state in ("DISPATCHED", "SUCCEEDED"):
         deliver(zone, "zone", state, new_trace(), "global-control")
     runs = [run for commit in zone.commits[known:] for run in commit.runs]
     root.submit(lambda p: [p.receive(zone.name, run) for run in runs])
-    tell(root, telemetry)
+    notify_last_commit(root, telemetry)
     assert [span.name for span in telemetry.spans] == ["command.outcome"]

@@ -61,6 +61,6 @@ class Host(Node):
         return text
 
 
-def config(files: dict[str, str] | None = None, **values: object) -> str:
+def config_json(files: dict[str, str] | None = None, **values: object) -> str:
     document = values | ({FILES_KEY: files} if files else {})
     return json.dumps(document, sort_keys=True, ensure_ascii=False, separators=(",", ":"))

@@ -13,7 +13,7 @@ from souverix.node.updates.file_list import READ_ALL_INTERVAL_S, FileChecker, Fi
 from tools.lab.waiting import wait_until
 
 
-def listed(directory: Path, *names: str) -> FileList:
+def create_listed_files(directory: Path, *names: str) -> FileList:
     """Makes files that contain their names, and their list."""
     for name in names:
         directory.joinpath(name).write_text(name)
@@ -23,7 +23,7 @@ def listed(directory: Path, *names: str) -> FileList:
 
 
 def test_files_are_read_once_a_day_and_when_they_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files, now_s, read = listed(tmp_path, "a", "b"), 0.0, list[bytes]()
+    files, now_s, read = create_listed_files(tmp_path, "a", "b"), 0.0, list[bytes]()
     sha256_of = file_list._hash_file  # noqa: SLF001
 
     def counting(path: bytes) -> bytes:
@@ -50,7 +50,7 @@ def test_files_are_read_once_a_day_and_when_they_change(tmp_path: Path, monkeypa
 
 
 def test_invalid_file_list_does_not_verify_the_release(tmp_path: Path) -> None:
-    files, checker = listed(tmp_path, "a"), FileChecker(lambda: 0.0)
+    files, checker = create_listed_files(tmp_path, "a"), FileChecker(lambda: 0.0)
     tmp_path.joinpath("list").write_bytes(bytes(100))
     assert checker.find_corruption(files) == "the list of installed files is corrupt"
     tmp_path.joinpath("list").unlink()

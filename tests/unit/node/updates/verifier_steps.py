@@ -9,21 +9,21 @@ from souverix.node.updates.records import Release, Target, VerificationGrade
 from souverix.node.updates.verifier import handle_request
 from souverix.node.updates.verifier_protocol import VerifierRequest, VerifierResponse
 from souverix.trust.documents import sha256_digest
-from tests.support.builders.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins_text
 
 BUILD, VENDOR, STRANGER = map(Signer, ("build", "vendor", "stranger"))
 SECTIONS = (BUILD.pinned("app", "tool"), VENDOR.pinned("modem"))
-PINS, DEMANDING = pins(*SECTIONS), pins(*SECTIONS, require_statement=["app"])
+PINS, DEMANDING = pins_text(*SECTIONS), pins_text(*SECTIONS, require_statement=["app"])
 DIGEST, OTHER = sha256_digest(b"2.0"), sha256_digest(b"other")
 
 
-def target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
+def signed_target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
     signatures = tuple(base64.b64encode(each).decode() for each in documents)
     release = {"digest": DIGEST, "signatures": signatures, **release}
     return Target(version="2.0", payload=payload, release=Release(**release))
 
 
-def ask(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> VerifierResponse:
+def call_verifier(desired: Target, text: str = PINS, component: str = "app", **ledger: Any) -> VerifierResponse:
     return handle_request(VerifierRequest(component=component, pins=text, target=desired, **ledger))
 
 

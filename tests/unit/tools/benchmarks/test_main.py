@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tools.benchmarks import __main__ as runner
-from tools.benchmarks.report import report
+from tools.benchmarks.report import build_report
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def two_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
         module = ModuleType(f"made_up_{name}")
 
         def run(name: str = name, value: float = value) -> dict[str, Any]:
-            return report(name, "x/s", [value], {"raw": [1.0]})
+            return build_report(name, "x/s", [value], {"raw": [1.0]})
 
         module.__dict__["run"] = run
         monkeypatch.setitem(sys.modules, module.__name__, module)

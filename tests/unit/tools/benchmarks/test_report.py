@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from tools.benchmarks.report import line, percentile, report, rounded
+from tools.benchmarks.report import build_report, percentile, rounded, to_json_line
 
 
 def test_report_contains_medians_and_the_ratio_to_the_first_baseline() -> None:
-    result = report("catchup", "events/s", [5.0, 1.0, 3.0], {"a": [2.0, 4.0, 1.5], "b": [10.0]})
+    result = build_report("catchup", "events/s", [5.0, 1.0, 3.0], {"a": [2.0, 4.0, 1.5], "b": [10.0]})
     assert result == {
         "benchmark": "catchup",
         "value": 3.0,
@@ -20,7 +20,7 @@ def test_report_contains_medians_and_the_ratio_to_the_first_baseline() -> None:
 
 
 def test_extra_fields_are_appended() -> None:
-    result = report("convergence", "ms", [5.0], {"a": [2.0]}, p99=9.0)
+    result = build_report("convergence", "ms", [5.0], {"a": [2.0]}, p99=9.0)
     assert list(result)[-1] == "p99"
     assert result["p99"] == 9.0
 
@@ -34,12 +34,12 @@ def test_values_are_rounded_to_four_digits() -> None:
 @pytest.mark.parametrize(("runs", "baselines"), [([], {"a": [1.0]}), ([1.0], {}), ([1.0], {"a": []})])
 def test_report_requires_measurements(runs: list[float], baselines: dict[str, list[float]]) -> None:
     with pytest.raises(ValueError, match="reports nothing"):
-        report("catchup", "events/s", runs, baselines)
+        build_report("catchup", "events/s", runs, baselines)
 
 
 def test_a_report_is_one_line_of_json() -> None:
-    result = report("catchup", "events/s", [3.0], {"a": [2.0]})
-    text = line(result)
+    result = build_report("catchup", "events/s", [3.0], {"a": [2.0]})
+    text = to_json_line(result)
     assert "\n" not in text
     assert json.loads(text) == result
 

@@ -9,7 +9,7 @@ from controller.eventlog.encoding import CHECKSUM_BYTES
 from controller.eventlog.port import EMPTY_HASH, Head
 from federation.events.codec import ASPECTS
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 from tools.benchmarks import zone_log
 from tools.benchmarks.workload import MIX, facts, values
 
@@ -32,14 +32,14 @@ def test_values_have_realistic_sizes() -> None:
 
 def test_half_of_a_zones_events_are_committed_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zone_log, "SECTION_EVENTS", 10)
-    zone = controller_below(root_controller(), "edge-zone-a1-control", "edge-zone-a1")
+    zone = child_controller(root_controller(), "edge-zone-a1-control", "edge-zone-a1")
     events = [sum(len(run.events) for run in commit.runs) for commit in commits_of(zone, 40)]
     assert events == [*([1] * 10), 10, *([1] * 10), 10]
 
 
 def test_generated_zone_log_verifies_on_another_controller() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-zone-a1-control", "edge-zone-a1")
+    zone = child_controller(root, "edge-zone-a1-control", "edge-zone-a1")
     root.now_ms = time.time_ns() // 1_000_000
     for commit in commits_of(zone, 40):
         for run in commit.runs:

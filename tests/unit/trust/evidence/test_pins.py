@@ -7,14 +7,14 @@ from itertools import permutations
 import pytest
 
 from souverix.trust.evidence.pins import MAX_PINS_BYTES, apply_successions, read_pins
-from tests.support.builders.signers import Signer, pinned, pins, succession
+from tests.support.builders.signers import Signer, pin_section, pins_text, succession
 
 ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", "vendor"))
 
 
 def generation(number: int, *owners: Signer, name: str = "plant") -> str:
     sections = (each.pinned("app", signs_pins=True) for each in owners)
-    return pins(*sections, VENDOR.pinned("modem"), name=name, generation=number, threshold=2)
+    return pins_text(*sections, VENDOR.pinned("modem"), name=name, generation=number, threshold=2)
 
 
 FIRST = read_pins(generation(1, ALICE, BOB, CAROL).encode())
@@ -23,7 +23,7 @@ FIRST = read_pins(generation(1, ALICE, BOB, CAROL).encode())
 def test_key_is_valid_only_for_its_components() -> None:
     assert [*FIRST.get_signing_keys("modem")] == ["vendor"]
     assert (FIRST.covers("app"), FIRST.covers("other")) == (True, False)
-    assert read_pins(pins(VENDOR.pinned("*")).encode()).covers("other")
+    assert read_pins(pins_text(VENDOR.pinned("*")).encode()).covers("other")
 
 
 def test_successions_are_accepted_in_any_order_up_to_the_first_gap() -> None:
@@ -65,15 +65,15 @@ def test_removed_signers_cannot_sign_an_alternative_history() -> None:
     ("text", "cause"),
     [
         ("name =", "invalid TOML"),
-        (pins(), "at least one signer is required"),
+        (pins_text(), "at least one signer is required"),
         (ALICE.pinned("app"), "name is required"),
-        (pins(ALICE.pinned()), "signers.alice has no signing permissions"),
-        (pins(ALICE.pinned("app*")), "a component name or"),
-        (pins(pinned("a", "text", "app")), "signers.a.public_key: not a valid PEM public key"),
-        (pins(pinned("a", ALICE.public_pem + BOB.public_pem, "app")), "multiple keys"),
-        (pins(ALICE.pinned("a"), pinned("twin", ALICE.public_pem, "b")), "same key as another signer"),
-        (pins(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but .* is 1"),
-        (pins(ALICE.pinned("app"), require_statements=["app"]), "unknown setting"),
+        (pins_text(ALICE.pinned()), "signers.alice has no signing permissions"),
+        (pins_text(ALICE.pinned("app*")), "a component name or"),
+        (pins_text(pin_section("a", "text", "app")), "signers.a.public_key: not a valid PEM public key"),
+        (pins_text(pin_section("a", ALICE.public_pem + BOB.public_pem, "app")), "multiple keys"),
+        (pins_text(ALICE.pinned("a"), pin_section("twin", ALICE.public_pem, "b")), "same key as another signer"),
+        (pins_text(ALICE.pinned(signs_pins=True), threshold=2), "threshold is 2, but .* is 1"),
+        (pins_text(ALICE.pinned("app"), require_statements=["app"]), "unknown setting"),
         ("#" * (MAX_PINS_BYTES + 1), "exceeds the size limit"),
     ],
     ids=range(11),

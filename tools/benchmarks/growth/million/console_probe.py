@@ -13,7 +13,7 @@ import httpx
 
 from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment
 from tools.benchmarks.growth.common import Figures, repeat_in_background
-from tools.benchmarks.report import percentile, say
+from tools.benchmarks.report import percentile, print_progress
 from tools.benchmarks.reports import ROOT
 from tools.lab.waiting import wait_until
 
@@ -50,7 +50,7 @@ class ConsoleProbe:
                 self._latencies_s[page].append(time.monotonic() - started_s)
                 if problem:
                     self._failures += 1
-                    say(f"  the console's {page} failed: {problem}")
+                    print_progress(f"  the console's {page} failed: {problem}")
 
     def finish_phase(self, phase: str) -> Figures:
         """Loads the pages once more, and yields the results since the previous phase."""

@@ -15,12 +15,12 @@ from typing import TypeVar
 import grpc
 
 from souverix.v1 import node_pb2
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, used_cores
+from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, create_deployment, used_cores
 from tools.benchmarks.growth.common import TIMEOUT_S, pace
 from tools.benchmarks.growth.million import policies
 from tools.benchmarks.growth.million.bulk_zone import BulkZone
 from tools.benchmarks.growth.zone_group import ZoneGroup, run_event_loop
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.reports import ROOT
 from tools.benchmarks.resident import resident_mib
 from tools.lab.layout import DomainPlan
@@ -138,7 +138,7 @@ class Fleet(ZoneGroup[Z]):
             if cores < RESTING_CORES + RESTING_CORES_PER_ZONE * len(self.zones):
                 return cores
             if time.monotonic() >= deadline_s:
-                say(f"  the root is not at rest after {timeout_s:g} s: {cores:.3f} cores")
+                print_progress(f"  the root is not at rest after {timeout_s:g} s: {cores:.3f} cores")
                 return cores
             self._show_progress(self.root, f"background work takes {cores:.2f} cores")
 
@@ -165,7 +165,7 @@ class Fleet(ZoneGroup[Z]):
     def _show_progress(self, process: RunningProcess, progress: str) -> None:
         if time.monotonic() >= self._next_progress_s:
             self._next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
-            say(f"  {process.name}: {progress}; {cpu_s(process):.0f} CPU s, {resident_mib(process.pid)} MiB")
+            print_progress(f"  {process.name}: {progress}; {cpu_s(process):.0f} CPU s, {resident_mib(process.pid)} MiB")
 
 
 @contextmanager
@@ -173,7 +173,7 @@ def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
     """Runs a root that has the fleet's policies, and connected zones without nodes. The standby is not started."""
     plans = [DomainPlan(f"z{number:04}", ROOT, replicas=0) for number in range(zones)]
     root = DomainPlan(ROOT, kind="global", level="global", replicas=2)
-    with deployed([root, *plans], ROOT) as deployment, run_event_loop() as loop:
+    with create_deployment([root, *plans], ROOT) as deployment, run_event_loop() as loop:
         deployment.etcd_storage_options = ETCD_STORAGE_OPTIONS
         deployment.start_etcd(ROOT)
         deployment.start_controller(ROOT)
@@ -182,7 +182,7 @@ def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
         members = [zone_type(deployment, plan, range(index, sys.maxsize, zones)) for index, plan in enumerate(plans)]
         fleet = Fleet(deployment, members, loop)
         fleet.join()
-        say(f"connected {zones} zones to process {fleet.root.pid}; logs are in {deployment.directory}")
+        print_progress(f"connected {zones} zones to process {fleet.root.pid}; logs are in {deployment.directory}")
         try:
             yield fleet
         except Exception as error:

@@ -72,7 +72,7 @@ def _fill_report(event: event_pb2.Event, number: int) -> None:
 @cache
 def _serialize_templates(number: int) -> dict[Aspect, bytes]:
     # The root checks a link that changed recently for flapping, which is not part of a steady state.
-    request, yesterday = nodes.creation(number), {"seconds": _STARTED_S - _DAY_S}
+    request, yesterday = nodes.create_node_request(number), {"seconds": _STARTED_S - _DAY_S}
     inventory = nodes.inventory(number)
     inventory.observe_time.seconds = _STARTED_S
     inventory.blobs.extend(blob.reference for blob in _build_blobs(number % IMAGES))

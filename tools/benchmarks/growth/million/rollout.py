@@ -14,13 +14,20 @@ from datetime import timedelta
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import controller_pb2, node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import check_batches
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, settle, used_cores
+from tools.benchmarks.deployment import (
+    CALL_TIMEOUT_S,
+    Deployment,
+    cpu_s,
+    create_deployment,
+    used_cores,
+    wait_until_idle,
+)
 from tools.benchmarks.growth.common import TIMEOUT_S, Figures, count_indexed_nodes
 from tools.benchmarks.growth.million import rollout_zone
 from tools.benchmarks.growth.million.policies import create_policies
-from tools.benchmarks.report import say
+from tools.benchmarks.report import print_progress
 from tools.benchmarks.reports import ROOT
-from tools.benchmarks.swarm.nodes import creation
+from tools.benchmarks.swarm.nodes import create_node_request
 from tools.lab.layout import DomainPlan
 
 POLICY = f"domains/{ROOT}/policies/app"
@@ -45,14 +52,14 @@ def measure(nodes: int) -> Figures:
     """Measures a rollout to `nodes` nodes. Raises `TimeoutError`, or `AssertionError` if the rollout pauses."""
     zones = [f"z{number:04}" for number in range(max(2, math.ceil(nodes / NODES_PER_ZONE)))]
     plans = [DomainPlan(ROOT, kind="global", level="global"), *(DomainPlan(zone, ROOT, log="sqlite") for zone in zones)]
-    with deployed(plans, ROOT) as deployment:
+    with create_deployment(plans, ROOT) as deployment:
         _start_controllers(deployment, zones)
         _add_nodes(deployment, zones, nodes)
         root = deployment.controller(ROOT)
         _wait_until_idle(deployment, EXPECTED_IDLE_CORES)
         (idle_cores,) = used_cores([root], 2 * SAMPLE_S)
         yield "rollout_idle_cores", idle_cores
-        say(f"rolling out to {nodes} nodes; the root is process {root.pid}")
+        print_progress(f"rolling out to {nodes} nodes; the root is process {root.pid}")
         events, commits = _count_events(deployment), _count_commits(deployment)
         started_s, started_cpu_s = time.monotonic(), cpu_s(root)
         _roll_out(deployment, nodes)
@@ -79,7 +86,7 @@ def _add_nodes(deployment: Deployment, zones: Sequence[str], nodes: int) -> None
     for index, zone in enumerate(zones):
         numbers = range(index, nodes, len(zones))
         for start in range(0, len(numbers), NODES_PER_REQUEST):
-            items = map(creation, numbers[start : start + NODES_PER_REQUEST])
+            items = map(create_node_request, numbers[start : start + NODES_PER_REQUEST])
             reply = deployment.call(zone, node_pb2.BatchCreateNodesRequest(items=items))
             check_batches([reply.SerializeToString()])
     _wait_until_listed(deployment, nodes, "mode = LIVE")
@@ -124,7 +131,7 @@ def _poll(condition: Callable[[], bool], failure: str) -> None:
 
 
 def _wait_until_idle(deployment: Deployment, idle_cores: float) -> None:
-    if not settle([deployment.controller(ROOT)], [idle_cores], SAMPLE_S, TIMEOUT_S):
+    if not wait_until_idle([deployment.controller(ROOT)], [idle_cores], SAMPLE_S, TIMEOUT_S):
         raise TimeoutError(f"the root's background work took more than {TIMEOUT_S:g} s")
 
 

@@ -23,14 +23,14 @@ NONCE = bytes(range(16))
 BEFORE = bytes(range(32))
 
 
-def encoded(commits: list[CommitAt]) -> bytes:
+def encode_commits(commits: list[CommitAt]) -> bytes:
     return encode_segment(build_segment(NONCE, BEFORE, commits), commits)
 
 
 @given(st.lists(st.binary(max_size=200), min_size=1, max_size=40), st.integers(0, 2**63), st.integers(1))
 def test_segment_round_trips(bodies: list[bytes], first: int, max_bytes: int) -> None:
     commits = [(first + number, body) for number, body in enumerate(bodies)]
-    content = decode_segment(encoded(commits))
+    content = decode_segment(encode_commits(commits))
     assert content.segment == build_segment(NONCE, BEFORE, commits)
     assert (content.segment.first, content.segment.end) == (first, first + len(bodies))
     running = BEFORE
@@ -46,7 +46,7 @@ def test_segment_round_trips(bodies: list[bytes], first: int, max_bytes: int) ->
 
 def test_no_single_byte_change_alters_a_segment_unnoticed() -> None:
     commits = [(7 + number, b"commit %d" % number) for number in range(9)]
-    whole = encoded(commits)
+    whole = encode_commits(commits)
     original = decode_segment(whole)
     for position, mask in itertools.product(range(len(whole)), range(1, 256)):
         changed = bytearray(whole)
@@ -63,13 +63,13 @@ def test_no_single_byte_change_alters_a_segment_unnoticed() -> None:
 
 @pytest.mark.parametrize("kept", [0, 5, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 9, -1])
 def test_truncated_segment_is_rejected(kept: int) -> None:
-    whole = encoded([(0, b"one" * 30), (1, b"two" * 30)])
+    whole = encode_commits([(0, b"one" * 30), (1, b"two" * 30)])
     with pytest.raises(LogCorrupt):
         decode_segment(whole[:kept])
 
 
 def test_oversized_content_is_rejected() -> None:
-    whole = encoded([(0, b"one")])
+    whole = encode_commits([(0, b"one")])
     bomb = zstandard.ZstdCompressor().compress(bytes(64 * 1024 * 1024))
     with pytest.raises(LogCorrupt, match="exceeds the maximum size"):
         decode_segment(whole[:HEADER_BYTES] + bomb)

@@ -12,7 +12,7 @@ import pytest
 from controller.config.sections import AccessSection
 from souverix.v1 import access_pb2, domain_pb2, options_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 from tools.lab.waiting import DEADLINE_S
 
 ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),)}
@@ -20,10 +20,10 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 
 
 @pytest.fixture
-async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
+async def rbac_root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, and regions a and b."""
     section = AccessSection("enforce", ("user:admin",))
-    async with root_served(tmp_path / "root", access=section) as controller:
+    async with serve_root(tmp_path / "root", access=section) as controller:
         for region in ("region-a", "region-b"):
             creation = domain_pb2.CreateDomainRequest(domain_id=region)
             creation.spec.parent = "global"
@@ -45,107 +45,107 @@ def policy_in(domain: str) -> policy_pb2.CreatePolicyRequest:
     return policy_pb2.CreatePolicyRequest(domain=domain, policy_id="p1", spec=policy_pb2.PolicySpec(version="v1"))
 
 
-async def test_binding_grants_access_only_to_its_members(enforced: Controller) -> None:
-    code, info, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE))
+async def test_binding_grants_access_only_to_its_members(rbac_root: Controller) -> None:
+    code, info, text = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     assert dict(info.metadata)["role"] == "domain-admin"
     assert "souverixctl create role-binding region-a --role domain-admin --member user:alice" in text
 
-    binding = await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
+    binding = await grant(rbac_root, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
 
     assert (binding.name, binding.update_principal) == ("domains/region-a/bindings/b1", "user:admin")
-    created = await enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE)
+    created = await rbac_root.stub.CreatePolicy(policy_in("region-a"), **ALICE)
     assert created.policy.update_principal == "user:alice"
-    code, _, _ = await refusal(enforced.stub.CreatePolicy(policy_in("region-b"), **ALICE))
+    code, _, _ = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-b"), **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_denial_includes_a_shell_quoted_grant_command(enforced: Controller) -> None:
+async def test_denial_includes_a_shell_quoted_grant_command(rbac_root: Controller) -> None:
     """Also for names with signs that a shell would act on, as identity providers make them."""
     name = "oidc:auth0|5f3c#1@corp"
     caller: Any = {"metadata": (("souverix-principal", name),)}
-    _, _, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **caller))
+    _, _, text = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **caller))
     domain, _, role, _, member = shlex.split(text.partition("souverixctl create role-binding ")[2])
     request = access_pb2.CreateRoleBindingRequest(
         domain=domain,
         binding_id="b1",
         spec=access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=[member]),
     )
-    await enforced.stub.CreateRoleBinding(request, **ADMIN)
-    created = await enforced.stub.CreatePolicy(policy_in("region-a"), **caller)
+    await rbac_root.stub.CreateRoleBinding(request, **ADMIN)
+    created = await rbac_root.stub.CreatePolicy(policy_in("region-a"), **caller)
     assert (role, created.policy.update_principal) == ("domain-admin", name)
 
 
-async def test_deleting_a_binding_revokes_access_and_closes_streams(enforced: Controller) -> None:
-    binding = await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
-    watch = enforced.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
+async def test_deleting_a_binding_revokes_access_and_closes_streams(rbac_root: Controller) -> None:
+    binding = await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a")
+    watch = rbac_root.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
         assert (await watch.read()).bookmark
 
-    await enforced.stub.DeleteRoleBinding(
+    await rbac_root.stub.DeleteRoleBinding(
         access_pb2.DeleteRoleBindingRequest(name=binding.name, etag=binding.etag), **ADMIN
     )
 
-    await enforced.stub.CreatePolicy(policy_in("region-a"), **ADMIN)
+    await rbac_root.stub.CreatePolicy(policy_in("region-a"), **ADMIN)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         async with asyncio.timeout(DEADLINE_S):
             await watch.read()
     assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
     request = policy_pb2.ListPoliciesRequest(domain="region-a")
-    code, _, _ = await refusal(enforced.stub.ListPolicies(request, **ALICE))
+    code, _, _ = await expect_rpc_error(rbac_root.stub.ListPolicies(request, **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_lists_and_watches_are_restricted_to_the_callers_subtree(enforced: Controller) -> None:
-    await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
+async def test_lists_and_watches_are_restricted_to_the_callers_subtree(rbac_root: Controller) -> None:
+    await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a")
     for domain in ("global", "region-a", "region-b"):
-        await enforced.stub.CreatePolicy(policy_in(domain), **ADMIN)
+        await rbac_root.stub.CreatePolicy(policy_in(domain), **ADMIN)
 
-    listed = await enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(), **ALICE)
-    watch = enforced.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
+    listed = await rbac_root.stub.ListPolicies(policy_pb2.ListPoliciesRequest(), **ALICE)
+    watch = rbac_root.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
         first, second = await watch.read(), await watch.read()
-    domains = await enforced.stub.ListDomains(domain_pb2.ListDomainsRequest(), **ALICE)
+    domains = await rbac_root.stub.ListDomains(domain_pb2.ListDomainsRequest(), **ALICE)
 
     assert [policy.domain for policy in listed.policies] == ["region-a"]
     assert (first.changed.domain, second.bookmark) == ("region-a", True)
     assert [domain.id for domain in domains.domains] == ["region-a"]
 
 
-async def test_caller_cannot_grant_more_than_its_own_role(enforced: Controller) -> None:
-    await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
+async def test_caller_cannot_grant_more_than_its_own_role(rbac_root: Controller) -> None:
+    await grant(rbac_root, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     more = access_pb2.CreateRoleBindingRequest(
         domain="region-a",
         binding_id="b2",
         spec=access_pb2.RoleBindingSpec(role=options_pb2.ROLE_FLEET_ADMIN, members=["user:alice"]),
     )
-    code, info, _ = await refusal(enforced.stub.CreateRoleBinding(more, **ALICE))
+    code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.role")
     more.domain = "global"
-    code, info, _ = await refusal(enforced.stub.CreateRoleBinding(more, **ALICE))
+    code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     more.domain, more.spec.role = "region-a", options_pb2.ROLE_OPERATOR
-    assert (await enforced.stub.CreateRoleBinding(more, **ALICE)).binding.id == "b2"
+    assert (await rbac_root.stub.CreateRoleBinding(more, **ALICE)).binding.id == "b2"
 
 
-async def test_caller_cannot_raise_a_binding_above_its_own_role(enforced: Controller) -> None:
-    await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
+async def test_caller_cannot_raise_a_binding_above_its_own_role(rbac_root: Controller) -> None:
+    await grant(rbac_root, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     fleet_admins = access_pb2.CreateRoleBindingRequest(
         domain="global", binding_id="chiefs", spec={"role": options_pb2.ROLE_FLEET_ADMIN, "members": ["user:chief"]}
     )
-    chiefs = (await enforced.stub.CreateRoleBinding(fleet_admins, **ADMIN)).binding
+    chiefs = (await rbac_root.stub.CreateRoleBinding(fleet_admins, **ADMIN)).binding
 
     async def update(name: str, by: Any, **spec: Any) -> access_pb2.RoleBinding:
         request = access_pb2.UpdateRoleBindingRequest(binding={"name": name, "spec": spec})
-        binding: access_pb2.RoleBinding = (await enforced.stub.UpdateRoleBinding(request, **by)).binding
+        binding: access_pb2.RoleBinding = (await rbac_root.stub.UpdateRoleBinding(request, **by)).binding
         return binding
 
     own = "domains/region-a/bindings/b1"
     wider = await update(own, ALICE, members=["user:alice", "user:bob"])
     assert (wider.spec.role, len(wider.spec.members)) == (options_pb2.ROLE_DOMAIN_ADMIN, 2)
-    code, _, _ = await refusal(update(own, ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
+    code, _, _ = await expect_rpc_error(update(own, ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
-    await enforced.stub.CreateRoleBinding(
+    await rbac_root.stub.CreateRoleBinding(
         access_pb2.CreateRoleBindingRequest(
             domain="global",
             binding_id="admins",
@@ -154,20 +154,22 @@ async def test_caller_cannot_raise_a_binding_above_its_own_role(enforced: Contro
         **ADMIN,
     )
     for change in ({"members": ["user:alice"]}, {"role": options_pb2.ROLE_VIEWER}):
-        code, _, _ = await refusal(update(chiefs.name, ALICE, **change))
+        code, _, _ = await expect_rpc_error(update(chiefs.name, ALICE, **change))
         assert code is grpc.StatusCode.PERMISSION_DENIED
-    code, _, _ = await refusal(update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
+    code, _, _ = await expect_rpc_error(
+        update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN)
+    )
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_denials_are_audited_including_reads(enforced: Controller) -> None:
-    await refusal(enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE))
-    record = [item.write.body() for item in enforced.replica.state.audits][-1]
+async def test_denials_are_audited_including_reads(rbac_root: Controller) -> None:
+    await expect_rpc_error(rbac_root.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE))
+    record = [item.write.body() for item in rbac_root.replica.state.audits][-1]
     assert (record.principal, record.reason) == ("user:alice", "ACCESS_DENIED")
     assert record.action == "souverix.v1.PolicyService/ListPolicies"
 
 
-async def test_invalid_binding_error_identifies_the_field(enforced: Controller) -> None:
+async def test_invalid_binding_error_identifies_the_field(rbac_root: Controller) -> None:
     for spec, field in (
         (access_pb2.RoleBindingSpec(members=["user:a"]), "spec.role"),
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER), "spec.members"),
@@ -175,34 +177,34 @@ async def test_invalid_binding_error_identifies_the_field(enforced: Controller) 
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["node:n"]), "spec.members[0]"),
     ):
         request = access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b", spec=spec)
-        code, info, _ = await refusal(enforced.stub.CreateRoleBinding(request, **ADMIN))
+        code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(request, **ADMIN))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_binding_writes_follow_api_conventions(enforced: Controller) -> None:
-    before = enforced.replica.state.next_offset
-    await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", validate_only=True)
-    assert enforced.replica.state.next_offset == before
-    one = await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", request_id="r1")
-    assert await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", request_id="r1") == one
-    code, _, _ = await refusal(
-        enforced.stub.CreateRoleBinding(
+async def test_binding_writes_follow_api_conventions(rbac_root: Controller) -> None:
+    before = rbac_root.replica.state.next_offset
+    await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a", validate_only=True)
+    assert rbac_root.replica.state.next_offset == before
+    one = await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a", request_id="r1")
+    assert await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a", request_id="r1") == one
+    code, _, _ = await expect_rpc_error(
+        rbac_root.stub.CreateRoleBinding(
             access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=one.spec), **ADMIN
         )
     )
     assert code is grpc.StatusCode.ALREADY_EXISTS
     delete = access_pb2.DeleteRoleBindingRequest(name=one.name, etag="other")
-    code, _, _ = await refusal(enforced.stub.DeleteRoleBinding(delete, **ADMIN))
+    code, _, _ = await expect_rpc_error(rbac_root.stub.DeleteRoleBinding(delete, **ADMIN))
     assert code is grpc.StatusCode.ABORTED
-    listed = await enforced.stub.ListRoleBindings(access_pb2.ListRoleBindingsRequest(member="user:alice"), **ADMIN)
+    listed = await rbac_root.stub.ListRoleBindings(access_pb2.ListRoleBindingsRequest(member="user:alice"), **ADMIN)
     assert list(listed.bindings) == [one]
-    got = await enforced.stub.GetRoleBinding(access_pb2.GetRoleBindingRequest(name=one.name), **ADMIN)
+    got = await rbac_root.stub.GetRoleBinding(access_pb2.GetRoleBindingRequest(name=one.name), **ADMIN)
     assert got.binding == one
 
 
-async def test_callers_can_query_their_identity_and_permissions(enforced: Controller) -> None:
-    await grant(enforced, options_pb2.ROLE_OPERATOR, "region-a")
-    me = await enforced.stub.WhoAmI(access_pb2.WhoAmIRequest(), **ALICE)
+async def test_callers_can_query_their_identity_and_permissions(rbac_root: Controller) -> None:
+    await grant(rbac_root, options_pb2.ROLE_OPERATOR, "region-a")
+    me = await rbac_root.stub.WhoAmI(access_pb2.WhoAmIRequest(), **ALICE)
     assert (me.principal, me.enforced) == ("user:alice", True)
     assert [(g.role, g.domain, g.binding) for g in me.grants] == [
         (options_pb2.ROLE_OPERATOR, "region-a", "domains/region-a/bindings/b1")
@@ -210,13 +212,13 @@ async def test_callers_can_query_their_identity_and_permissions(enforced: Contro
     method = "souverix.v1.NodeService/UpdateNode"
     for domain, good in (("region-a", True), ("region-b", False)):
         request = access_pb2.CheckAccessRequest(method=method, domain=domain)
-        mine = await enforced.stub.CheckAccess(request, **ALICE)
+        mine = await rbac_root.stub.CheckAccess(request, **ALICE)
         request.principal = "user:alice"
-        told = await enforced.stub.CheckAccess(request, **ADMIN)
+        told = await rbac_root.stub.CheckAccess(request, **ADMIN)
         assert mine.allowed == told.allowed == good
         assert bool(mine.reason) != good
     other = access_pb2.CheckAccessRequest(method=method, domain="region-a", principal="user:bob")
-    code, _, _ = await refusal(enforced.stub.CheckAccess(other, **ALICE))
+    code, _, _ = await expect_rpc_error(rbac_root.stub.CheckAccess(other, **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 

@@ -24,7 +24,7 @@ from tests.support.fakes.federation_fixture import root_controller
 from tools.lab.channels import served_certificate
 
 
-class Followed:
+class ReloadingListener:
     """A listener whose files are followed."""
 
     def __init__(self, tree: CertificateTree, held: ReloadedCredentials, address: str) -> None:
@@ -38,7 +38,9 @@ class Followed:
 
 
 @pytest.fixture
-async def followed(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Followed]:
+async def reloading_listener(
+    certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ReloadingListener]:
     monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.01)
     held = ReloadedCredentials(certificate_tree.controller("global"))
     authenticator = CertificateAuthenticator(held, root_controller().state)
@@ -47,45 +49,49 @@ async def followed(certificate_tree: CertificateTree, monkeypatch: pytest.Monkey
     await server.start()
     address = f"127.0.0.1:{port}"
     running = asyncio.create_task(CertificateReloader(authenticator, Changes(), [address]).run())
-    yield Followed(certificate_tree, held, address)
+    yield ReloadingListener(certificate_tree, held, address)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     await server.stop(0)
 
 
-async def said(caplog: pytest.LogCaptureFixture, text: str) -> None:
+async def wait_for_log(caplog: pytest.LogCaptureFixture, text: str) -> None:
     async with asyncio.timeout(60):
         while text not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
 
 
-async def test_renewed_certificate_is_served_and_reported(followed: Followed, caplog: pytest.LogCaptureFixture) -> None:
+async def test_renewed_certificate_is_served_and_reported(
+    reloading_listener: ReloadingListener, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
-    before = followed.held.current.leaf
-    followed.renew()
-    await said(caplog, "certificate renewed")
-    shown = await asyncio.to_thread(served_certificate, followed.address)
-    assert fingerprint(shown) == fingerprint(followed.held.current.leaf) != fingerprint(before)
+    before = reloading_listener.held.current.leaf
+    reloading_listener.renew()
+    await wait_for_log(caplog, "certificate renewed")
+    shown = await asyncio.to_thread(served_certificate, reloading_listener.address)
+    assert fingerprint(shown) == fingerprint(reloading_listener.held.current.leaf) != fingerprint(before)
 
 
-async def test_invalid_file_is_ignored_and_reported_once(followed: Followed, caplog: pytest.LogCaptureFixture) -> None:
-    before = followed.held.current
-    followed.held.files.certificate.write_bytes(b"torn")
-    await said(caplog, "failed to reload certificates")
+async def test_invalid_file_is_ignored_and_reported_once(
+    reloading_listener: ReloadingListener, caplog: pytest.LogCaptureFixture
+) -> None:
+    before = reloading_listener.held.current
+    reloading_listener.held.files.certificate.write_bytes(b"torn")
+    await wait_for_log(caplog, "failed to reload certificates")
     await Clock.running().advance(seconds=0.1)
-    assert followed.held.current is before
+    assert reloading_listener.held.current is before
     assert caplog.text.count("failed to reload certificates") == 1
 
 
 @pytest.mark.parametrize(("lifetime_share", "warnings"), [(0.8, 0), (0.9, 1)])
 async def test_only_an_overdue_renewal_logs_a_warning(
-    followed: Followed,
+    reloading_listener: ReloadingListener,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     lifetime_share: float,
     warnings: int,
 ) -> None:
-    now = compute_renewal_time(followed.held.current.leaf, lifetime_share)
+    now = compute_renewal_time(reloading_listener.held.current.leaf, lifetime_share)
     monkeypatch.setattr(certificates, "utc_now", lambda: now)
 
     await Clock.running().advance(seconds=0.1)

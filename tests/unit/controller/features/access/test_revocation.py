@@ -33,7 +33,7 @@ from souverix.v1 import (
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root, serve_zone
 from tools.lab.waiting import DEADLINE_S, until
 
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
@@ -44,19 +44,19 @@ ONE = "a1" * 32
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with region-a below it."""
-    async with root_served(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as served:
+    async with serve_root(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as served:
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = ROOT
         await served.stub.CreateDomain(creation, **ADMIN)
         yield served
 
 
-def revoking(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
+def revoke_request(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
     return revocation_pb2.RevokeCertificateRequest(**{"reason": "lost", "domain": "region-a", **fields})
 
 
 def of_node(name: str = "n1", **fields: Any) -> revocation_pb2.RevokeCertificateRequest:
-    request = revoking(**fields)
+    request = revoke_request(**fields)
     request.identity.principal = f"node:{name}"
     return request
 
@@ -70,12 +70,12 @@ async def test_owner_and_expiry_are_read_from_the_certificate(
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.USER, "bob").read().leaf
     for data in (to_pem([leaf]), b"Certificate:\n    Data:\n" + to_pem([leaf]), to_der(leaf)):
-        made = await revoke(controller, revoking(certificate=data))
+        made = await revoke(controller, revoke_request(certificate=data))
         assert made.name == f"domains/region-a/revocations/sha256-{fingerprint(leaf)}"
         assert (made.update_principal, made.last_controller) == ("user:admin", "global-control")
         assert made.spec.expire_time.ToDatetime() == leaf.not_valid_after_utc.replace(tzinfo=None)
-    code, info, text = await refusal(
-        controller.stub.RevokeCertificate(revoking(certificate=to_der(leaf), domain=ROOT), **ADMIN)
+    code, info, text = await expect_rpc_error(
+        controller.stub.RevokeCertificate(revoke_request(certificate=to_der(leaf), domain=ROOT), **ADMIN)
     )
     assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
     assert "domain region-a, not global" in text
@@ -86,15 +86,15 @@ async def test_machine_certificate_revocation_outlives_its_renewals(
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.NODE, "n1").read().leaf
     ends = leaf.not_valid_after_utc.replace(tzinfo=None)
-    made = await revoke(controller, revoking(certificate=to_der(leaf)))
+    made = await revoke(controller, revoke_request(certificate=to_der(leaf)))
     assert made.spec.principal == "node:n1"
     assert made.spec.expire_time.ToDatetime() >= ends + MAX_LEAF_LIFETIME
     end = Timestamp(seconds=int(time.time()) + 3600)
-    by_fingerprint = revoking(fingerprint=ONE, certificate_expire_time=end)
+    by_fingerprint = revoke_request(fingerprint=ONE, certificate_expire_time=end)
     made = await revoke(controller, by_fingerprint)
     assert made.spec.principal == ""
     assert made.spec.expire_time.seconds == end.seconds + MAX_LEAF_LIFETIME.total_seconds()
-    by_number = revoking(serial_number="1f", certificate_expire_time=end)
+    by_number = revoke_request(serial_number="1f", certificate_expire_time=end)
     assert (await revoke(controller, by_number)).spec.expire_time == end
 
 
@@ -102,14 +102,18 @@ async def test_ca_is_revoked_in_its_issuing_domain_and_the_root_ca_cannot_be_rev
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(revoking(certificate=region), **ADMIN))
+    code, info, _ = await expect_rpc_error(
+        controller.stub.RevokeCertificate(revoke_request(certificate=region), **ADMIN)
+    )
     assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
-    made = await revoke(controller, revoking(certificate=region, domain=""))
+    made = await revoke(controller, revoke_request(certificate=region, domain=""))
     assert made.domain == ROOT
     top = to_der(certificate_tree.authorities[ROOT].certificate)
-    assert (await revoke(controller, revoking(certificate=top, domain=ROOT))).domain == ROOT
+    assert (await revoke(controller, revoke_request(certificate=top, domain=ROOT))).domain == ROOT
     root = to_der(certificate_tree.root.certificate)
-    code, _, text = await refusal(controller.stub.RevokeCertificate(revoking(certificate=root, domain=ROOT), **ADMIN))
+    code, _, text = await expect_rpc_error(
+        controller.stub.RevokeCertificate(revoke_request(certificate=root, domain=ROOT), **ADMIN)
+    )
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert "rotate the root CA instead" in text
 
@@ -126,11 +130,11 @@ async def test_latest_identity_revocation_takes_precedence(controller: Controlle
     second = await revoke(controller, earlier)
     assert second.spec.certificates.identity.issued_before.seconds == revoked_s
     assert second.etag != first.etag
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
+    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
     future = of_node()
     future.identity.issued_before.seconds = int(time.time()) + 3600
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(future, **ADMIN))
+    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(future, **ADMIN))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -138,7 +142,7 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
     now_s = int(time.time())
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n2", domain=ROOT))
-    short = revoking(serial_number="2f", certificate_expire_time=Timestamp(seconds=now_s + 1))
+    short = revoke_request(serial_number="2f", certificate_expire_time=Timestamp(seconds=now_s + 1))
     named = await revoke(controller, short)
 
     async def ids(**fields: Any) -> list[str]:
@@ -160,7 +164,7 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
         ("domains/region-a/revocations/other", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         request = revocation_pb2.GetRevocationRequest(name=name)
-        found, _, _ = await refusal(controller.stub.GetRevocation(request, **ADMIN))
+        found, _, _ = await expect_rpc_error(controller.stub.GetRevocation(request, **ADMIN))
         assert found is code
 
 
@@ -177,8 +181,8 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
 async def test_invalid_revocation_target_is_rejected(
     controller: Controller, fields: dict[str, Any], field: str
 ) -> None:
-    request = revoking(**fields)
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(request, **ADMIN))
+    request = revoke_request(**fields)
+    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(request, **ADMIN))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
@@ -186,8 +190,8 @@ async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(contro
     tried = await controller.stub.RevokeCertificate(of_node(validate_only=True), **ADMIN)
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
-    over = revoking(fingerprint=ONE, certificate_expire_time=Timestamp(seconds=1000))
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(over, **ADMIN))
+    over = revoke_request(fingerprint=ONE, certificate_expire_time=Timestamp(seconds=1000))
+    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(over, **ADMIN))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     listed = await controller.stub.ListRevocations(revocation_pb2.ListRevocationsRequest(), **ADMIN)
     assert not listed.revocations
@@ -202,14 +206,14 @@ async def test_retried_request_returns_the_original_result(controller: Controlle
 
 
 async def test_only_domain_admins_can_revoke(controller: Controller) -> None:
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(), **ALICE))
+    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(), **ALICE))
     assert (code, info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
     await controller.stub.CreateRoleBinding(
         access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=spec), **ADMIN
     )
     await controller.stub.RevokeCertificate(of_node(), **ALICE)
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
+    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
@@ -219,7 +223,7 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 2)
     for name in ("n1", "n2"):
         await revoke(controller, of_node(name))
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
+    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
     assert (code, info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n3", domain=ROOT))
@@ -227,11 +231,11 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
 
 async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(tmp_path: Path) -> None:
     """It is not even master of its domain, and has no autonomy: what is lost there is told there."""
-    async with zone_served(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
+    async with serve_zone(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
         assert made.revocation.domain == "edge-a1"
         assert not made.receipt.unconfirmed
-        code, info, _ = await refusal(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
+        code, info, _ = await expect_rpc_error(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
         assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
@@ -268,7 +272,7 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
     confirm = {"step": lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED}
     controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))
     identity = revocation_pb2.RevokedIdentity(principal=principal)
-    old = revoking(domain=ROOT, identity=identity)
+    old = revoke_request(domain=ROOT, identity=identity)
     old.identity.issued_before.seconds = int(time.time() - timedelta(days=1).total_seconds())
     await revoke(controller, old)
     for transition in ("ENROLL", "ACTIVATE"):
@@ -276,7 +280,7 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
     await move("START_DECOMMISSION", reason="end of life")
     with pytest.raises(grpc.aio.AioRpcError, match=f"souverixctl pki revoke {principal}"):
         await move("CONFIRM_DECOMMISSION_STEP", **confirm)
-    await revoke(controller, revoking(domain=ROOT, identity=identity))
+    await revoke(controller, revoke_request(domain=ROOT, identity=identity))
     await move("CONFIRM_DECOMMISSION_STEP", step=lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED)
     done = await move("CONFIRM_DECOMMISSION_STEP", **confirm)
     assert lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps

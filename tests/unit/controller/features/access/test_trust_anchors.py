@@ -20,7 +20,7 @@ from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_ca, write_file
 from souverix.trust.keys import new_tls_key
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
@@ -42,7 +42,7 @@ class Top:
 
     def foreign(self) -> IssuingCa:
         """Returns a CA for the root domain of another federation."""
-        return authority_below(new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now)
+        return create_child_ca(new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now)
 
     def keep(self, domain: str, *authorities: IssuingCa) -> None:
         pem = to_pem(c for authority in authorities for c in authority.intermediates)
@@ -88,7 +88,7 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
 
 async def test_unusable_ca_file_is_rejected_with_its_path(top: Top) -> None:
     file = CaFile(ROOT, top.certificates.authority_file(ROOT))
-    zone = authority_below(top.authority(ROOT), "zone", top.now)
+    zone = create_child_ca(top.authority(ROOT), "zone", top.now)
     many = [top.authority(ROOT)] * (MAX_CAS + 1)
     for said, pem in (
         ("invalid PEM certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),

@@ -6,18 +6,18 @@ from typing import Any
 
 from souverix.v1 import artifact_pb2, attention_pb2
 from souverix.v1 import vulnerability_pb2 as pb
-from tests.support.builders.feeds import archive_of, import_at
+from tests.support.builders.feeds import build_zip, import_feed
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
 CVE = "CVE-2099-44228"
 
 
-async def learn(place: Controller, *records: bytes, **call: Any) -> None:
-    await import_at(place.stub, archive_of(records), **call)
+async def import_advisories(place: Controller, *records: bytes, **call: Any) -> None:
+    await import_feed(place.stub, build_zip(records), **call)
 
 
-async def settled(method: Any, request: Any, **call: Any) -> Any:
+async def wait_for_complete_reply(method: Any, request: Any, **call: Any) -> Any:
     """Returns the first reply for which everything is read and matched."""
 
     async def reply() -> Any:
@@ -28,15 +28,15 @@ async def settled(method: Any, request: Any, **call: Any) -> Any:
     return await until(reply, "a settled reply")
 
 
-async def listing(place: Controller, **fields: Any) -> Any:
+async def list_vulnerabilities(place: Controller, **fields: Any) -> Any:
     await place.idle()
-    return await settled(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
+    return await wait_for_complete_reply(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
 
 
-async def exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
+async def get_exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
     await place.idle()
     request = pb.FindVulnerableNodesRequest(vulnerability=id_, **fields)
-    nodes = (await settled(place.stub.FindVulnerableNodes, request)).nodes
+    nodes = (await wait_for_complete_reply(place.stub.FindVulnerableNodes, request)).nodes
     return {n.node: artifact_pb2.Exposure.Name(n.exposure).removeprefix("EXPOSURE_") for n in nodes}
 
 
@@ -44,7 +44,7 @@ def gaps_in(reply: Any) -> dict[str, int]:
     return {each.reason: each.nodes for each in reply.coverage.gaps}
 
 
-async def items(root: Controller, count: int, saying: str = "") -> list[Any]:
+async def wait_for_items(root: Controller, count: int, saying: str = "") -> list[Any]:
     """Waits for so many items. One of them has a text in its title, cause or next step."""
     request = attention_pb2.ListAttentionItemsRequest(kinds=["ATTENTION_KIND_VULNERABILITY"])
 

@@ -12,7 +12,7 @@ from controller.features.alerts.receivers import SupervisedExport
 from controller.scheduling.tasks import cancel_and_wait
 
 
-class Failing:
+class FailingExport:
     """An export that fails once."""
 
     name = "webhook/x"
@@ -35,7 +35,7 @@ class Failing:
 async def test_failed_export_is_counted_and_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receivers, "RESTART_DELAY_S", 0.01)
     counted: list[tuple[float, str]] = []
-    export, journal = Failing(), Any
+    export, journal = FailingExport(), Any
     task = asyncio.create_task(
         SupervisedExport(export, lambda value, *names: counted.append((value, *names))).run(journal)  # type: ignore[arg-type]
     )

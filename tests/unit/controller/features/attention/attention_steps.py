@@ -18,46 +18,46 @@ DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def create(root: Controller, *nodes: str, domain: str = ROOT) -> None:
+async def create_nodes(root: Controller, *nodes: str, domain: str = ROOT) -> None:
     for node in nodes:
         request = node_pb2.CreateNodeRequest(node_id=node, domain=domain)
         await root.stub.CreateNode(request)
 
 
-async def report(root: Controller, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
+async def write_node_record(root: Controller, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
     key = Key(domain, f"nodes/{node}", ASPECTS[aspect])
     await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
 
 
-async def link(root: Controller, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
+async def write_link_state(root: Controller, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
     body = connectivity_pb2.LinkState(mode=mode, reason="agent_stopped")  # type: ignore[arg-type]
     body.since.CopyFrom(timestamp(time.time_ns() // 1_000_000 - ago_s * 1000))
-    await report(root, node, "link_state", body, domain)
+    await write_node_record(root, node, "link_state", body, domain)
 
 
-async def items(root: Controller, **asked: Any) -> list[attention_pb2.AttentionItem]:
+async def list_items(root: Controller, **asked: Any) -> list[attention_pb2.AttentionItem]:
     reply = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(**asked))
     return list(reply.items)
 
 
-async def items_when(
+async def wait_for_items(
     root: Controller, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
 ) -> list[attention_pb2.AttentionItem]:
     """Lists until the items are as awaited."""
     found: list[attention_pb2.AttentionItem] = []
 
     async def holds() -> bool:
-        found[:] = await items(root, **asked)
+        found[:] = await list_items(root, **asked)
         return condition(found)
 
     await until(holds, "the items")
     return found
 
 
-def acknowledging(item: attention_pb2.AttentionItem, **fields: Any) -> Any:
-    return marking(item.name, **{"reason": "on it", **fields})
+def acknowledge_request(item: attention_pb2.AttentionItem, **fields: Any) -> Any:
+    return mark_request(item.name, **{"reason": "on it", **fields})
 
 
-def marking(name: str = "attention/0123456789abcdef", **fields: Any) -> Any:
+def mark_request(name: str = "attention/0123456789abcdef", **fields: Any) -> Any:
     fields.setdefault("state", attention_pb2.ATTENTION_STATE_ACKNOWLEDGED)
     return attention_pb2.MarkAttentionItemRequest(name=name, **fields)

@@ -34,16 +34,16 @@ from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
     LIVE,
-    acknowledging,
-    create,
-    items,
-    items_when,
-    link,
-    marking,
-    report,
+    acknowledge_request,
+    create_nodes,
+    list_items,
+    mark_request,
+    wait_for_items,
+    write_link_state,
+    write_node_record,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
@@ -52,18 +52,18 @@ SNOOZED = attention_pb2.ATTENTION_STATE_SNOOZED
 
 
 async def the_item(root: Controller) -> attention_pb2.AttentionItem:
-    (item,) = await items_when(root, lambda found: len(found) == 1)
+    (item,) = await wait_for_items(root, lambda found: len(found) == 1)
     return item
 
 
-def forged(place: str) -> str:
+def forge_page_token(place: str) -> str:
     """A page token of the right form that names a place no page ends at."""
     return encode_token(query_digest(attention_pb2.ListAttentionItemsRequest()), place)
 
 
 async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controller) -> None:
-    await create(root, "n1")
-    await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
     item = await the_item(root)
     assert (item.kind, item.resource) == (attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED, "nodes/n1")
     assert (item.domain, item.severity) == (ROOT, attention_pb2.ATTENTION_SEVERITY_HIGH)
@@ -74,40 +74,42 @@ async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controlle
     parts = item.score_parts
     assert item.score == pytest.approx(parts.kind * parts.severity * parts.age)
     assert (await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))).item.id == item.id
-    await link(root, "n1", LIVE)
-    assert await items(root) == []
-    code, _, _ = await refusal(root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name)))
+    await write_link_state(root, "n1", LIVE)
+    assert await list_items(root) == []
+    code, _, _ = await expect_rpc_error(
+        root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
+    )
     assert code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_drift_and_health_items_follow_the_node_records(root: Controller) -> None:
-    await create(root, "n1")
+    await create_nodes(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired)))
     actual = node_pb2.ActualState(components=running_app("1.0.0"))
     actual.runtime.health = node_pb2.RUNTIME_HEALTH_FAILED
     actual.runtime.health_reason = "disk is full"
-    await report(root, "n1", "actual_state", actual)
-    unhealthy, drift = await items(root)
+    await write_node_record(root, "n1", "actual_state", actual)
+    unhealthy, drift = await list_items(root)
     assert unhealthy.cause == "health FAILED: disk is full"
     assert drift.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
     assert "target_version" in drift.cause
     assert unhealthy.score > drift.score > 0
     healed = node_pb2.ActualState(components=running_app("2.0.0"))
-    await report(root, "n1", "actual_state", healed)
-    assert await items(root) == []
+    await write_node_record(root, "n1", "actual_state", healed)
+    assert await list_items(root) == []
 
 
 async def test_lists_are_filtered_paginated_and_ordered_by_score(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     request.spec.parent = ROOT
     await root.stub.CreateDomain(request)
-    await create(root, "n1", "n2", "n3")
-    await create(root, "z1", domain="edge-a1")
+    await create_nodes(root, "n1", "n2", "n3")
+    await create_nodes(root, "z1", domain="edge-a1")
     for number, node in enumerate(("n1", "n2", "n3"), 1):
-        await link(root, node, DISCONNECTED, ago_s=number * 3600)
-    await link(root, "z1", DISCONNECTED, "edge-a1")
-    found = await items_when(root, lambda found: len(found) == 4)
+        await write_link_state(root, node, DISCONNECTED, ago_s=number * 3600)
+    await write_link_state(root, "z1", DISCONNECTED, "edge-a1")
+    found = await wait_for_items(root, lambda found: len(found) == 4)
     assert [each.resource for each in found] == ["nodes/n3", "nodes/n2", "nodes/n1", "nodes/z1"]
     first = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(page_size=3))
     assert [each.resource for each in first.items] == ["nodes/n3", "nodes/n2", "nodes/n1"]
@@ -115,12 +117,12 @@ async def test_lists_are_filtered_paginated_and_ordered_by_score(root: Controlle
     rest = await root.stub.ListAttentionItems(second)
     assert [each.resource for each in rest.items] == ["nodes/z1"]
     assert not rest.next_page_token
-    assert [e.resource for e in await items(root, domain="edge-a1")] == ["nodes/z1"]
-    assert len(await items(root, domain=ROOT)) == 3
-    assert len(await items(root, domain=ROOT, include_subtree=True)) == 4
-    assert await items(root, kinds=[attention_pb2.ATTENTION_KIND_NODE_DRIFT]) == []
-    assert await items(root, min_score=found[0].score * 2) == []
-    assert await items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
+    assert [e.resource for e in await list_items(root, domain="edge-a1")] == ["nodes/z1"]
+    assert len(await list_items(root, domain=ROOT)) == 3
+    assert len(await list_items(root, domain=ROOT, include_subtree=True)) == 4
+    assert await list_items(root, kinds=[attention_pb2.ATTENTION_KIND_NODE_DRIFT]) == []
+    assert await list_items(root, min_score=found[0].score * 2) == []
+    assert await list_items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
 
 
 async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +132,7 @@ async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.Mo
     monkeypatch.setattr(AttentionQueue, "items", lambda _: iter(many))
     request = attention_pb2.ListAttentionItemsRequest(page_size=1000)
     first = await root.stub.ListAttentionItems(request)
-    rest = await items(root, page_token=first.next_page_token)
+    rest = await list_items(root, page_token=first.next_page_token)
     assert [each.id for each in (*first.items, *rest)] == [each.id for each in many]
     assert first.total_size == len(many)
 
@@ -156,91 +158,91 @@ def test_summary_title_counts_each_node_once(nodes: list[int], title: str) -> No
 
 async def test_nodes_with_the_same_cause_are_grouped_into_one_item(root: Controller) -> None:
     nodes = [f"n{number:02}" for number in range(25)]
-    await create(root, *nodes)
+    await create_nodes(root, *nodes)
     for number, node in enumerate(nodes):
-        await link(root, node, DISCONNECTED, ago_s=100 + number)
-    (group,) = await items_when(root, lambda found: [e.node_count for e in found] == [25])
+        await write_link_state(root, node, DISCONNECTED, ago_s=100 + number)
+    (group,) = await wait_for_items(root, lambda found: [e.node_count for e in found] == [25])
     assert group.resource == f"domains/{ROOT}"
     assert "25 nodes in global are disconnected" in group.cause
     assert group.title == "25 nodes in global are disconnected"
     assert list(group.examples) == [f"nodes/n{number:02}" for number in range(24, 19, -1)]
     for node in nodes[:10]:
-        await link(root, node, LIVE)
-    found = await items_when(root, lambda found: len(found) == 15)
+        await write_link_state(root, node, LIVE)
+    found = await wait_for_items(root, lambda found: len(found) == 15)
     assert {each.node_count for each in found} == {1}
     assert all(each.cause.startswith("disconnected") for each in found)
 
 
 async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) -> None:
-    await create(root, "n1")
-    await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
     item = await the_item(root)
-    reply = await root.stub.MarkAttentionItem(acknowledging(item), metadata=ALICE)
+    reply = await root.stub.MarkAttentionItem(acknowledge_request(item), metadata=ALICE)
     assert reply.receipt.controller == "global-control"
     assert reply.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     assert (reply.item.mark.reason, reply.item.mark_principal) == ("on it", "user:alice")
     assert reply.item.HasField("mark_time")
-    assert await items(root) == []
-    (held,) = await items(root, states=[attention_pb2.ATTENTION_STATE_ACKNOWLEDGED])
+    assert await list_items(root) == []
+    (held,) = await list_items(root, states=[attention_pb2.ATTENTION_STATE_ACKNOWLEDGED])
     assert held.etag == reply.item.etag != item.etag
-    reopened = await root.stub.MarkAttentionItem(marking(item.name, state=OPEN))
+    reopened = await root.stub.MarkAttentionItem(mark_request(item.name, state=OPEN))
     assert reopened.item.state == attention_pb2.ATTENTION_STATE_OPEN
     assert not reopened.item.HasField("mark")
-    code, info, _ = await refusal(root.stub.MarkAttentionItem(marking(item.name, state=OPEN)))
+    code, info, _ = await expect_rpc_error(root.stub.MarkAttentionItem(mark_request(item.name, state=OPEN)))
     assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "FAILED_PRECONDITION")
-    request = marking(item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000))
+    request = mark_request(item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000))
     snoozed = await root.stub.MarkAttentionItem(request)
     assert snoozed.item.state == attention_pb2.ATTENTION_STATE_SNOOZED
     assert snoozed.item.mark.HasField("snooze_until")
-    (again,) = await items_when(root, lambda found: len(found) == 1)
+    (again,) = await wait_for_items(root, lambda found: len(found) == 1)
     assert again.state == attention_pb2.ATTENTION_STATE_OPEN
 
 
 async def test_mark_does_not_apply_to_the_next_occurrence(root: Controller) -> None:
-    await create(root, "n1")
-    await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
     item = await the_item(root)
-    await root.stub.MarkAttentionItem(acknowledging(item))
-    await link(root, "n1", LIVE, ago_s=30)
-    await link(root, "n1", DISCONNECTED, ago_s=10)
-    (new,) = await items(root)
+    await root.stub.MarkAttentionItem(acknowledge_request(item))
+    await write_link_state(root, "n1", LIVE, ago_s=30)
+    await write_link_state(root, "n1", DISCONNECTED, ago_s=10)
+    (new,) = await list_items(root)
     assert new.id == item.id
     assert not new.HasField("mark")
 
 
 async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> None:
     """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
-    await create(root, "n1")
+    await create_nodes(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired)))
-    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
+    await write_node_record(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     item = await the_item(root)
-    await root.stub.MarkAttentionItem(acknowledging(item))
-    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("2.0.0")))
+    await root.stub.MarkAttentionItem(acknowledge_request(item))
+    await write_node_record(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("2.0.0")))
     key = Key(ROOT, item.name, ATTENTION_MARK)
 
     def taken_back() -> bool:
         held = root.replica.state.winner(key)
         return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
 
-    await items_when(root, lambda _: taken_back())
-    await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
+    await wait_for_items(root, lambda _: taken_back())
+    await write_node_record(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
     assert (await the_item(root)).id == item.id
 
 
 async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
-    await create(root, "n1")
-    await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
     item = await the_item(root)
-    stale = acknowledging(item, etag="stale")
-    code, _, _ = await refusal(root.stub.MarkAttentionItem(stale))
+    stale = acknowledge_request(item, etag="stale")
+    code, _, _ = await expect_rpc_error(root.stub.MarkAttentionItem(stale))
     assert code is grpc.StatusCode.ABORTED
-    tried = await root.stub.MarkAttentionItem(acknowledging(item, validate_only=True))
+    tried = await root.stub.MarkAttentionItem(acknowledge_request(item, validate_only=True))
     assert tried.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     assert not tried.HasField("receipt")
-    assert len(await items(root)) == 1
-    await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
-    again = await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
+    assert len(await list_items(root)) == 1
+    await root.stub.MarkAttentionItem(acknowledge_request(item, request_id="r1"))
+    again = await root.stub.MarkAttentionItem(acknowledge_request(item, request_id="r1"))
     assert again.receipt.repeated_request
     audited = [each.write.body() for each in root.replica.state.audits]
     made = [r for r in audited if r.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED]
@@ -253,41 +255,41 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
 @pytest.mark.parametrize(
     ("request_", "field"),
     [
-        (marking(), "reason"),
-        (marking("nodes/n1", reason="r" * 2000), "name"),
-        (marking(state=0, reason="r"), "state"),
-        (marking(reason="r", snooze=Duration(seconds=1)), "snooze"),
-        (marking(state=SNOOZED, reason="r"), "snooze"),
-        (marking(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)), "snooze"),
-        (marking("", state=OPEN), "name"),
+        (mark_request(), "reason"),
+        (mark_request("nodes/n1", reason="r" * 2000), "name"),
+        (mark_request(state=0, reason="r"), "state"),
+        (mark_request(reason="r", snooze=Duration(seconds=1)), "snooze"),
+        (mark_request(state=SNOOZED, reason="r"), "snooze"),
+        (mark_request(state=SNOOZED, reason="r", snooze=Duration(seconds=10**8)), "snooze"),
+        (mark_request("", state=OPEN), "name"),
         (attention_pb2.GetAttentionItemRequest(name="nodes/n1"), "name"),
         (attention_pb2.ListAttentionItemsRequest(kinds=[99]), "kinds"),  # type: ignore[list-item]
         (attention_pb2.ListAttentionItemsRequest(states=[0]), "states"),  # type: ignore[list-item]
         (attention_pb2.ListAttentionItemsRequest(min_score=-1), "min_score"),
         (attention_pb2.ListAttentionItemsRequest(domain="NO"), "domain"),
         (attention_pb2.ListAttentionItemsRequest(page_token="x"), "page_token"),
-        (attention_pb2.ListAttentionItemsRequest(page_token=forged("9" * 30 + " 1 x")), "page_token"),
-        (attention_pb2.ListAttentionItemsRequest(page_token=forged("1")), "page_token"),
+        (attention_pb2.ListAttentionItemsRequest(page_token=forge_page_token("9" * 30 + " 1 x")), "page_token"),
+        (attention_pb2.ListAttentionItemsRequest(page_token=forge_page_token("1")), "page_token"),
     ],
 )
 async def test_invalid_input_error_identifies_the_field(root: Controller, request_: Any, field: str) -> None:
     method = type(request_).__name__.removesuffix("Request")
-    code, info, _ = await refusal(getattr(root.stub, method)(request_))
+    code, info, _ = await expect_rpc_error(getattr(root.stub, method)(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Controller) -> None:
-    await create(root, "n1")
+    await create_nodes(root, "n1")
     for transition in ("ENROLL", "ACTIVATE"):
         await root.stub.TransitionNode(
             node_pb2.TransitionNodeRequest(name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}")
         )
-    await link(root, "n1", DISCONNECTED)
-    assert len(await items(root)) == 1
+    await write_link_state(root, "n1", DISCONNECTED)
+    assert len(await list_items(root)) == 1
     request = node_pb2.TransitionNodeRequest(name="nodes/n1", transition="LIFECYCLE_TRANSITION_ENTER_MAINTENANCE")
     request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 3_600_000)
     await root.stub.TransitionNode(request)
-    assert await items(root) == []
+    assert await list_items(root) == []
     await root.stub.TransitionNode(
         node_pb2.TransitionNodeRequest(
             name="nodes/n1",
@@ -296,7 +298,7 @@ async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Control
             exit_condition="firmware 2.1.3",
         )
     )
-    kinds = {each.kind: each.cause for each in await items(root)}
+    kinds = {each.kind: each.cause for each in await list_items(root)}
     assert "firmware differs" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
     assert "firmware 2.1.3" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
 
@@ -317,19 +319,19 @@ async def test_unreachable_controller_raises_an_item_at_its_peer(root: Controlle
         )
 
     await root.replica.journal().submit(declare)
-    await create(root, "z1", domain="edge-a1")
+    await create_nodes(root, "z1", domain="edge-a1")
     now = timestamp(time.time_ns() // 1_000_000)
     down = facts_pb2.PeerLink(
         state=facts_pb2.PEER_LINK_STATE_DOWN, reason="connection_lost", last_heard_time=now, time=now
     )
     key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
     await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
-    (item,) = await items(root)
+    (item,) = await list_items(root)
     assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED
     assert (item.domain, item.resource, item.node_count) == (ROOT, key.subject, 1)
     up = facts_pb2.PeerLink(state=facts_pb2.PEER_LINK_STATE_UP, time=now)
     await root.replica.journal().submit(lambda p: p.write(*key, up, principal="controller:x"))
-    assert await items(root) == []
+    assert await list_items(root) == []
 
 
 async def test_lagging_connected_controller_raises_an_item(root: Controller) -> None:
@@ -339,18 +341,18 @@ async def test_lagging_connected_controller_raises_an_item(root: Controller) -> 
         "", None, None,
     )  # fmt: skip
     root.scripted.views.append(view)
-    debt_item, clock = await items_when(root, lambda found: len(found) == 2)
+    debt_item, clock = await wait_for_items(root, lambda found: len(found) == 2)
     assert {debt_item.kind, clock.kind} == {
         attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
         attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
     }
     root.scripted.views.clear()
-    await items_when(root, lambda found: not found)
+    await wait_for_items(root, lambda found: not found)
 
 
 async def test_watch_sends_current_items_then_changes_and_can_resume(root: Controller) -> None:
-    await create(root, "n1", "n2")
-    await link(root, "n1", DISCONNECTED)
+    await create_nodes(root, "n1", "n2")
+    await write_link_state(root, "n1", DISCONNECTED)
     await the_item(root)
     stream = root.stub.WatchAttentionItems(attention_pb2.WatchAttentionItemsRequest())
 
@@ -360,13 +362,13 @@ async def test_watch_sends_current_items_then_changes_and_can_resume(root: Contr
     assert (await next_of(stream)).changed.resource == "nodes/n1"
     bookmark = await next_of(stream)
     assert bookmark.bookmark
-    await link(root, "n2", DISCONNECTED)
+    await write_link_state(root, "n2", DISCONNECTED)
     changed = await next_of(stream)
     assert changed.changed.resource == "nodes/n2"
-    await link(root, "n2", LIVE)
+    await write_link_state(root, "n2", LIVE)
     removed = await next_of(stream)
     assert removed.deleted == changed.changed.name
-    await root.stub.MarkAttentionItem(acknowledging((await items(root))[0]))
+    await root.stub.MarkAttentionItem(acknowledge_request((await list_items(root))[0]))
     marked = await next_of(stream)
     assert marked.deleted
     stream.cancel()
@@ -379,12 +381,12 @@ async def test_watch_sends_current_items_then_changes_and_can_resume(root: Contr
     other = root.stub.WatchAttentionItems(
         attention_pb2.WatchAttentionItemsRequest(min_score=1, resume_token=bookmark.resume_token)
     )
-    code, info, _ = await refusal(next_of(other))
+    code, info, _ = await expect_rpc_error(next_of(other))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
 
 
 async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new_report(root: Controller) -> None:
-    await create(root, "n1")
+    await create_nodes(root, "n1")
     limit = policy_pb2.ValueLimit(value="gateway.certificate_end")
     limit.min_time_left.seconds = 3600
     spec = policy_pb2.PolicySpec(value_limits=[limit])
@@ -392,7 +394,7 @@ async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new
     outside_from = utc_now() + timedelta(seconds=1)
     end = outside_from + timedelta(hours=1)
     component = node_pb2.ComponentState(name="gateway", values={"certificate_end": end.isoformat()})
-    await report(root, "n1", "actual_state", node_pb2.ActualState(components=[component]))
+    await write_node_record(root, "n1", "actual_state", node_pb2.ActualState(components=[component]))
     item = await the_item(root)
     assert utc_now() >= outside_from
     assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT

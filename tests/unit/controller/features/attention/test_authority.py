@@ -20,7 +20,7 @@ from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import write_deletion_conflicts
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE = "edge-a1"
@@ -28,7 +28,7 @@ ZONE = "edge-a1"
 
 def tree() -> tuple[MemoryController, MemoryController]:
     root = root_controller()
-    return root, controller_below(root, f"{ZONE}-control", ZONE)
+    return root, child_controller(root, f"{ZONE}-control", ZONE)
 
 
 def context(controller: MemoryController, now_ms: int) -> CheckContext:

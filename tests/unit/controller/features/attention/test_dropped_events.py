@@ -12,7 +12,7 @@ from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import DROPPED_EVENTS
 from souverix.internal.v1.facts_pb2 import DroppedEvents
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 
 class Reports:
@@ -20,7 +20,7 @@ class Reports:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region", "a")
+        self.region = child_controller(self.root, "region", "a")
         self._sources = SourceEvaluator(self.root.state, lambda *_: [], AttentionLimits(), ROOT, lambda _: 0)
         self._results: dict[str, CheckResult] = {}
 

@@ -58,7 +58,7 @@ from souverix.v1 import (
 from tests.support.builders.components import app, running_app
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 ZONE = "edge-a1"
@@ -66,12 +66,12 @@ ZONE = "edge-a1"
 
 @pytest.fixture
 async def root(tmp_path: Any) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path / "root") as controller:
+    async with serve_root(tmp_path / "root") as controller:
         yield controller
 
 
 @contextlib.asynccontextmanager
-async def fed(root: Controller) -> AsyncIterator[AttentionFeed]:
+async def run_feed(root: Controller) -> AsyncIterator[AttentionFeed]:
     """A queue of its own over a controller's state, complete."""
     feed = AttentionFeed(root.replica, list, Signals())
     task = asyncio.create_task(feed.run())
@@ -106,7 +106,7 @@ def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
     return found
 
 
-async def troubled(root: Controller) -> None:
+async def add_unhealthy_nodes(root: Controller) -> None:
     """Nodes in every kind of trouble that facts tell of."""
     await create(root, "away", "alone", "hot", "old", "waived", "flaps", "fine", "back", "fast", "forged", "stuck")
     await write(root, "nodes/away", LINK_STATE, link(5))
@@ -139,8 +139,8 @@ async def troubled(root: Controller) -> None:
 
 
 async def test_queue_rebuilt_from_the_log_is_identical(root: Controller) -> None:
-    async with fed(root) as live:
-        await troubled(root)
+    async with run_feed(root) as live:
+        await add_unhealthy_nodes(root)
         await until(lambda: len(kinds_of(live)) == 11)
         assert kinds_of(live) == {
             "nodes/away": {NODE_DISCONNECTED},
@@ -155,12 +155,12 @@ async def test_queue_rebuilt_from_the_log_is_identical(root: Controller) -> None
             "nodes/waived": {WAIVER_EXPIRING},
             "commands/c1": {COMMAND_UNSUCCESSFUL},
         }
-        async with fed(root) as rebuilt:
-            assert dated(rebuilt) == dated(live)
+        async with run_feed(root) as rebuilt:
+            assert items_with_start_time(rebuilt) == items_with_start_time(live)
             assert kinds_of(rebuilt) == kinds_of(live)
 
 
-def dated(feed: AttentionFeed) -> list[QueueItem]:
+def items_with_start_time(feed: AttentionFeed) -> list[QueueItem]:
     items = [item for item in feed.queue.items() if item.kind.has_start_time]
     return sorted(items, key=lambda item: item.id)
 
@@ -169,7 +169,7 @@ async def test_policy_change_rechecks_unmodified_nodes(root: Controller) -> None
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
         await write(root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
-    async with fed(root) as feed:
+    async with run_feed(root) as feed:
         assert kinds_of(feed) == {}
         spec = policy_pb2.PolicySpec(components=app("2.0.0"))
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p1", spec=spec)
@@ -191,7 +191,7 @@ async def test_items_are_raised_and_resolved_as_time_passes(root: Controller) ->
     await write(root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0")))
     waiver = drift_pb2.DriftWaiver(field="components.app.target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
-    async with fed(root) as feed:
+    async with run_feed(root) as feed:
         await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
         await until(lambda: kinds_of(feed) == {"nodes/n1": {WAIVER_EXPIRING}})
         await until(lambda: kinds_of(feed) == {"nodes/n1": {NODE_DRIFT}})
@@ -202,7 +202,7 @@ async def test_persistent_backlog_on_a_connected_node_raises_an_item(root: Contr
     now_s = time.monotonic()
     table = root.replica.connectivity
     table.record_connect("n2", ROOT, 5000, now_s)
-    async with fed(root) as feed:
+    async with run_feed(root) as feed:
         await until(lambda: kinds_of(feed) == {"nodes/n2": {NODE_SYNC_DEBT}})
         table.record_heartbeat("n2", None, 0, now_s)
         await until(lambda: kinds_of(feed) == {})
@@ -225,7 +225,7 @@ async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(root: Control
     request = attention_pb2.MarkAttentionItemRequest(
         state=attention_pb2.ATTENTION_STATE_ACKNOWLEDGED, name=f"attention/{seen.id}", reason="on it", seen=seen
     )
-    async with fed(root) as feed:
+    async with run_feed(root) as feed:
         served = AttentionService(root.replica, feed)
         passed_on = Caller("user:alice", "zone", via=(zone.name,))
         reply = await served.mark_attention_item(request, passed_on)

@@ -31,7 +31,7 @@ from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE, REGION = "edge-a1", "region-a"
@@ -39,8 +39,8 @@ ZONE, REGION = "edge-a1", "region-a"
 
 def tree() -> tuple[MemoryController, MemoryController, MemoryController]:
     root = root_controller()
-    region = controller_below(root, f"{REGION}-control", REGION)
-    zone = controller_below(region, f"{ZONE}-control", ZONE)
+    region = child_controller(root, f"{REGION}-control", REGION)
+    zone = child_controller(region, f"{ZONE}-control", ZONE)
     root.receive_from(region)
     return root, region, zone
 
@@ -145,7 +145,7 @@ def test_child_near_its_limit_is_reported_before_it_is_throttled(
 def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     root = root_controller()
     stranger = MemoryController("edge-a1-control", ZONE, root.root_signer)
-    elder = controller_below(root, "region-a-control", REGION)
+    elder = child_controller(root, "region-a-control", REGION)
     elder.declare(ZONE, REGION, stranger)
     stranger.receive_from(root)
     stranger.receive_from(elder)
@@ -186,7 +186,7 @@ def test_a_backlog_belongs_to_the_nodes_domain() -> None:
 
 def test_superseded_root_key_is_reported_until_the_configuration_is_updated() -> None:
     root = root_controller()
-    zone = controller_below(root, f"{ZONE}-control", ZONE)
+    zone = child_controller(root, f"{ZONE}-control", ZONE)
     assert not list(check_root(zone.state, zone.name, ZONE, zone.now_ms))
     new = Ed25519Signer.generate()
     root.rotate_root(new)

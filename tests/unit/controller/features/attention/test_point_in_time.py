@@ -16,15 +16,15 @@ from tests.support.clock import Clock
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
     LIVE,
-    acknowledging,
-    create,
-    items,
-    items_when,
-    link,
-    report,
+    acknowledge_request,
+    create_nodes,
+    list_items,
+    wait_for_items,
+    write_link_state,
+    write_node_record,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_ACKNOWLEDGED]
 
@@ -38,7 +38,7 @@ async def moment() -> Timestamp:
     return then
 
 
-def told(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
+def without_time_fields(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
     """An item without what depends on the time of the answer."""
     for field in ("score", "score_parts", "as_of_time"):
         item.ClearField(field)
@@ -46,24 +46,24 @@ def told(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
 
 
 async def test_historical_items_match_the_list_at_that_time(root: Controller) -> None:
-    await create(root, "gone", "drifts", "later")
-    await link(root, "gone", DISCONNECTED)
+    await create_nodes(root, "gone", "drifts", "later")
+    await write_link_state(root, "gone", DISCONNECTED)
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "2.0"
     await root.stub.CreatePolicy(policy)
-    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0")))
-    [lost, _] = await items_when(root, lambda found: len(found) == 2)
-    await root.stub.MarkAttentionItem(acknowledging(lost))
-    then, before = await moment(), await items(root, states=ANY_STATE)
+    await write_node_record(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0")))
+    [lost, _] = await wait_for_items(root, lambda found: len(found) == 2)
+    await root.stub.MarkAttentionItem(acknowledge_request(lost))
+    then, before = await moment(), await list_items(root, states=ANY_STATE)
 
-    await link(root, "gone", LIVE, ago_s=0)
-    await link(root, "later", DISCONNECTED)
-    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("2.0")))
-    await items_when(root, lambda found: [each.resource for each in found] == ["nodes/later"])
+    await write_link_state(root, "gone", LIVE, ago_s=0)
+    await write_link_state(root, "later", DISCONNECTED)
+    await write_node_record(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("2.0")))
+    await wait_for_items(root, lambda found: [each.resource for each in found] == ["nodes/later"])
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/drifts"))
 
-    past = await items(root, states=ANY_STATE, as_of_time=then)
-    assert list(map(told, past)) == list(map(told, before))
+    past = await list_items(root, states=ANY_STATE, as_of_time=then)
+    assert list(map(without_time_fields, past)) == list(map(without_time_fields, before))
     assert {each.state for each in past} == set(ANY_STATE)
 
 
@@ -76,14 +76,14 @@ async def test_kinds_that_cannot_be_derived_from_the_log_are_reported(root: Cont
 
 
 async def test_unavailable_times_and_domains_are_rejected(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
-    await create(root, "n1")
+    await create_nodes(root, "n1")
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))
-    code, info, text = await refusal(root.stub.ListAttentionItems(request))
+    code, info, text = await expect_rpc_error(root.stub.ListAttentionItems(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     assert "starts after the requested time" in text
     request.as_of_time.CopyFrom(await moment())
     for limit in ("MAX_HISTORICAL_NODES", "MAX_HISTORICAL_SUBJECTS"):
         with monkeypatch.context() as patched:
             patched.setattr(node_past, limit, 0)
-            code, info, _ = await refusal(root.stub.ListAttentionItems(request))
+            code, info, _ = await expect_rpc_error(root.stub.ListAttentionItems(request))
         assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")

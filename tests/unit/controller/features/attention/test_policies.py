@@ -12,7 +12,7 @@ from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_promotion
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
+from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop_rollout, tree_with_node
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def password(value: str) -> dict[str, str]:
 @pytest.mark.parametrize("domain", [ROOT, ZONE])
 def test_an_aborted_policy_is_degraded_until_the_next_edit(tree: MemoryController, domain: str) -> None:
     assert edit(tree, target_version="2.0", strategy={}) == []
-    stop(tree, abort=True, domain=domain)
+    stop_rollout(tree, abort=True, domain=domain)
     assert items(tree, domain) == {"policy-degraded": "souverixctl rollout status global/base"}
     edit(tree, target_version="2.1", strategy={})
     assert items(tree, domain) == {}
@@ -65,7 +65,7 @@ def test_a_revert_or_an_abort_can_restore_a_replaced_secret(tree: MemoryControll
     assert edit(tree, config=password("a"), target_version="2") == ["secret-restored"]
     assert edit(tree, config=password("c")) == []
     assert edit(tree, config=password("d"), strategy={}) == []
-    stop(tree, abort=True)
+    stop_rollout(tree, abort=True)
     assert "secret-restored" in items(tree)
 
 

@@ -36,7 +36,7 @@ def put(queue: AttentionQueue, *conditions: Condition) -> None:
     queue.refresh()
 
 
-def shown(queue: AttentionQueue) -> list[QueueItem]:
+def sorted_items(queue: AttentionQueue) -> list[QueueItem]:
     return sorted(queue.items(), key=lambda item: item.id)
 
 
@@ -47,13 +47,13 @@ def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
 def test_condition_has_an_item_until_it_is_resolved() -> None:
     queue = a_queue()
     put(queue, condition(1))
-    (item,) = shown(queue)
+    (item,) = sorted_items(queue)
     assert item.id == item_id(Cause(NODE_DRIFT, DOMAIN, "nodes/n001"))
     assert (item.message, item.since_ms, item.nodes) == ("words of 1", 10, 1)
     assert queue.is_active(condition(1).cause)
     queue.put("nodes/n001", [])
     queue.refresh()
-    assert shown(queue) == []
+    assert sorted_items(queue) == []
     assert queue.ended_after(0) == {item.id: DOMAIN}
     assert not queue.is_active(condition(1).cause)
 
@@ -65,7 +65,7 @@ def test_only_a_different_condition_changes_the_item() -> None:
     put(queue, condition(1))
     assert queue.revision == before
     put(queue, condition(1, severity=Severity.HIGH))
-    (item,) = shown(queue)
+    (item,) = sorted_items(queue)
     assert queue.item_revision(item.id) > before
 
 
@@ -73,7 +73,7 @@ def test_group_has_the_earliest_start_and_highest_severity_of_its_members() -> N
     queue = a_queue()
     put(queue, *(condition(n, 100 - n) for n in range(8)))
     put(queue, condition(8, 500, severity=Severity.CRITICAL))
-    (group,) = shown(queue)
+    (group,) = sorted_items(queue)
     assert (group.subject, group.nodes, group.severity) == (f"domains/{DOMAIN}", 9, Severity.CRITICAL)
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
@@ -86,11 +86,11 @@ def test_group_stays_correct_as_members_are_added_and_removed() -> None:
     for _ in range(60):
         put(queue, *(condition(n, 100 + n) for n in range(6)))
         put(queue, condition(0, 50))
-        (group,) = shown(queue)
+        (group,) = sorted_items(queue)
         assert (group.since_ms, group.examples[0]) == (50, "nodes/n000")
     queue.put("nodes/n000", [])
     queue.refresh()
-    (group,) = shown(queue)
+    (group,) = sorted_items(queue)
     assert (group.since_ms, group.nodes) == (101, 5)
 
 
@@ -98,11 +98,11 @@ def test_shrinking_group_splits_into_individual_items() -> None:
     told = [condition(n, 10 + n) for n in range(5)]
     queue = a_queue(*told)
     put(queue, *told)
-    assert len(shown(queue)) == 1
+    assert len(sorted_items(queue)) == 1
     for node in (0, 1):
         queue.put(f"nodes/n{node:03}", [])
     queue.refresh()
-    assert sorted(item.message for item in shown(queue)) == ["words of 2", "words of 3", "words of 4"]
+    assert sorted(item.message for item in sorted_items(queue)) == ["words of 2", "words of 3", "words of 4"]
 
 
 def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
@@ -115,7 +115,7 @@ def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
     queue.refresh()
     queue.put("links", links[:2])
     queue.refresh()
-    assert sorted(item.message for item in shown(queue)) == ["debt 0", "debt 1"]
+    assert sorted(item.message for item in sorted_items(queue)) == ["debt 0", "debt 1"]
 
 
 def test_condition_without_a_recorded_start_keeps_its_first_seen_time() -> None:
@@ -176,12 +176,12 @@ def test_items_depend_only_on_the_latest_conditions_from_each_source(
     rebuilt.refresh()
 
     def dated(queue: AttentionQueue) -> list[QueueItem]:
-        return [item for item in shown(queue) if item.kind is not NODE_UNHEALTHY]
+        return [item for item in sorted_items(queue) if item.kind is not NODE_UNHEALTHY]
 
     assert dated(live) == dated(rebuilt)
     undated = [NODE_UNHEALTHY]
-    assert [(i.id, i.nodes) for i in shown(live) if i.kind in undated] == [
-        (i.id, i.nodes) for i in shown(rebuilt) if i.kind in undated
+    assert [(i.id, i.nodes) for i in sorted_items(live) if i.kind in undated] == [
+        (i.id, i.nodes) for i in sorted_items(rebuilt) if i.kind in undated
     ]
 
 

@@ -34,7 +34,7 @@ from tests.support.examples import examples
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import put_policy
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import tree
+from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 #: Limits that a random fleet reaches within its hour.
@@ -51,7 +51,7 @@ LIMITS = AttentionLimits(
 RULES = SimpleNamespace(group_threshold=1, limits=lambda: LIMITS, weights=AttentionWeights)
 
 
-class Fed(Follower):
+class FeedHarness(Follower):
     """A feed on the log of a controller in memory, and a queue that gets all checks of all nodes."""
 
     def __init__(self, controller: MemoryController) -> None:
@@ -103,7 +103,7 @@ class Fed(Follower):
 
 
 @contextlib.asynccontextmanager
-async def running(fed: Fed, feed: AttentionFeed) -> AsyncIterator[None]:
+async def run_feed(fed: FeedHarness, feed: AttentionFeed) -> AsyncIterator[None]:
     with patch.object(time, "time_ns", lambda: fed.controller.now_ms * 1_000_000):
         task = asyncio.create_task(feed.run())
         for _ in range(2):
@@ -130,8 +130,8 @@ def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
 def test_items_match_per_node_checks_after_every_commit(seed: int) -> None:
     async def compare() -> None:
         fleet = ReportingFleet(seed, nodes=5)
-        fed = Fed(fleet.controller)
-        async with running(fed, fed.feed):
+        fed = FeedHarness(fleet.controller)
+        async with run_feed(fed, fed.feed):
             for _ in range(100):
                 fleet.step()
                 fed.follow()
@@ -146,8 +146,8 @@ def test_items_match_per_node_checks_after_every_commit(seed: int) -> None:
 def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
     async def compare() -> None:
         fleet = ReportingFleet(seed, nodes=6)
-        fed = Fed(fleet.controller)
-        async with running(fed, fed.feed):
+        fed = FeedHarness(fleet.controller)
+        async with run_feed(fed, fed.feed):
             for number in range(1, 161):
                 fleet.step()
                 fed.follow()
@@ -160,7 +160,7 @@ def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
                     expected = without_first_seen(fed.plain_items())
                     assert without_first_seen(await fed.items(fed.feed)) == expected
         late = fed.new_feed()
-        async with running(fed, late):
+        async with run_feed(fed, late):
             assert without_first_seen(await fed.items(late)) == expected
 
     asyncio.run(compare())
@@ -177,11 +177,11 @@ def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> t
 
 
 async def test_bulk_changes_form_groups_without_reading_individual_nodes() -> None:
-    controller = tree()
-    fed = Fed(controller)
+    controller = controller_with_domains()
+    fed = FeedHarness(controller)
     fed.write(NODES, EXISTS, PLACED, report())
     away = connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS", since={"seconds": 1})
-    async with running(fed, fed.feed):
+    async with run_feed(fed, fed.feed):
         assert await fed.items(fed.feed) == set()
         with patch.object(SourceEvaluator, "_check_node") as check_node:
             put_policy(controller, ROOT, target_version="2.0.0")
@@ -196,17 +196,17 @@ async def test_bulk_changes_form_groups_without_reading_individual_nodes() -> No
 
 
 async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> None:
-    fed = Fed(tree())
-    async with running(fed, fed.feed):
+    fed = FeedHarness(controller_with_domains())
+    async with run_feed(fed, fed.feed):
         await fed.items(fed.feed)
         with patch.object(time, "monotonic", return_value=time.monotonic() + feed_module.PROBE_INTERVAL_S):
             assert fed.feed.is_complete
 
 
 async def test_item_does_not_retain_a_report_that_the_read_model_skipped() -> None:
-    fed = Fed(tree())
+    fed = FeedHarness(controller_with_domains())
     fed.write(NODES[:1], EXISTS, PLACED, report())
-    async with running(fed, fed.feed):
+    async with run_feed(fed, fed.feed):
         await fed.items(fed.feed)
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
         fed.settle()

@@ -32,9 +32,9 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.fleet.attestation.attestations import KEY, expected, said, value
+from tests.unit.controller.fleet.attestation.attestations import KEY, build_expectation, build_statement, register_value
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 from tools.lab.waiting import until
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
@@ -50,14 +50,14 @@ POLICY = f"domains/{ROOT}/attestation-policy"
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         for node in ("n1", "n2"):
             await served.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id=node))
         yield served
 
 
 async def refuses(code: grpc.StatusCode, call: Any, **metadata: str) -> None:
-    found, info, text = await refusal(call)
+    found, info, text = await expect_rpc_error(call)
     assert found == code, text
     assert dict(info.metadata).items() >= metadata.items()
 
@@ -82,9 +82,9 @@ async def record(
     controller: Controller, number: int, node: str = "n1", max_age_ms: int = 0
 ) -> attestation_pb2.NodeAttestation:
     """Records that the node measured a value, of which 1 is expected."""
-    demands = expected("r")
-    statement = said(r=number)
-    verdict = appraise(statement, demands, Baseline({"r": value(1)}, KEY))
+    demands = build_expectation("r")
+    statement = build_statement(r=number)
+    verdict = appraise(statement, demands, Baseline({"r": register_value(1)}, KEY))
     held = await read(controller, node)
     before = held.attestation if held.HasField("attestation") else None
     now_ms = time.time_ns() // 1_000_000
@@ -102,7 +102,7 @@ async def read(controller: Controller, node: str = "n1") -> attestation_pb2.Atte
     return attestation
 
 
-async def listed(controller: Controller, condition: str) -> list[str]:
+async def list_node_ids(controller: Controller, condition: str) -> list[str]:
     reply = await controller.stub.ListNodes(node_pb2.ListNodesRequest(filter=condition))
     return [node.id for node in reply.nodes]
 
@@ -167,10 +167,10 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Contro
 async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automatically(controller: Controller) -> None:
     await record(controller, 2, "n1")
     await record(controller, 1, "n2", max_age_ms=300)
-    assert await listed(controller, "attestation = FAILED") == ["n1"]
+    assert await list_node_ids(controller, "attestation = FAILED") == ["n1"]
 
     async def has_run_out() -> bool:
-        return await listed(controller, "attestation = EXPIRED") == ["n2"]
+        return await list_node_ids(controller, "attestation = EXPIRED") == ["n2"]
 
     await until(has_run_out)
     held = (await read(controller, "n2")).attestation
@@ -202,15 +202,15 @@ async def accept(controller: Controller, digest: str, **fields: Any) -> Any:
 
 async def test_accepting_measurements_requires_their_current_digest(controller: Controller) -> None:
     await set_policy(controller, Spec(pinned_registers=["r"]))
-    await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, value(1)))
+    await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, register_value(1)))
     failed = await record(controller, 2)
-    await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, value(1)))
+    await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, register_value(1)))
     await refuses(
         grpc.StatusCode.INVALID_ARGUMENT, accept(controller, failed.measurements_digest, reason=" "), field="reason"
     )
     reply = await accept(controller, failed.measurements_digest)
     held = reply.attestation
-    assert [(each.register, each.value) for each in held.baseline.registers] == [("r", value(2))]
+    assert [(each.register, each.value) for each in held.baseline.registers] == [("r", register_value(2))]
     assert held.baseline.public_key == KEY
     assert held.baseline.reason == "the new release"
     # It is for the next statement to verify the node; that is demanded.
@@ -219,7 +219,7 @@ async def test_accepting_measurements_requires_their_current_digest(controller: 
 
 
 async def test_measurements_forbidden_by_a_rule_cannot_be_accepted(controller: Controller) -> None:
-    rule = attestation_pb2.RegisterRule(register="r", allowed=[value(1)])
+    rule = attestation_pb2.RegisterRule(register="r", allowed=[register_value(1)])
     await set_policy(controller, Spec(rules=[rule]))
     failed = await record(controller, 2)
     await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, failed.measurements_digest), registers="r")
@@ -318,7 +318,7 @@ async def test_quarantine_release_can_be_forced_with_a_reason(controller: Contro
 async def test_resetting_the_agent_key_also_resets_the_attester_key(controller: Controller) -> None:
     await write(controller, AGENT_KEY, reconnect_pb2.AgentKey(public_key=KEY))
     baseline = attestation_pb2.AttestationBaseline(public_key=KEY)
-    baseline.registers.add(register="r", value=value(1))
+    baseline.registers.add(register="r", value=register_value(1))
     await write(controller, ATTESTATION_BASELINE, baseline)
     await controller.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="disk lost"))
     held = (await read(controller)).baseline
@@ -328,16 +328,21 @@ async def test_resetting_the_agent_key_also_resets_the_attester_key(controller: 
 
 async def test_unresponsive_node_is_listed_as_unknown(controller: Controller) -> None:
     made = build_next_record(
-        None, AttestationVerdict(AttestationEvidence.SILENT), expected("r"), time.time_ns() // 1_000_000, "c", None
+        None,
+        AttestationVerdict(AttestationEvidence.SILENT),
+        build_expectation("r"),
+        time.time_ns() // 1_000_000,
+        "c",
+        None,
     )
     assert made is not None
     await write(controller, ATTESTATION, made)
-    assert await listed(controller, "attestation = UNKNOWN") == ["n1"]
+    assert await list_node_ids(controller, "attestation = UNKNOWN") == ["n1"]
 
 
 async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_path: Path) -> None:
     section = AccessSection("enforce", ("user:admin",))
-    async with root_served(tmp_path, access=section) as controller:
+    async with serve_root(tmp_path, access=section) as controller:
         await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id="n1"), **ADMIN)
         binding = access_pb2.CreateRoleBindingRequest(
             domain=ROOT,
@@ -351,17 +356,17 @@ async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_p
         policy = attestation_pb2.UpdateAttestationPolicyRequest(policy={"name": POLICY, "spec": {}})
         await refuses(denied, attestation.UpdateAttestationPolicy(policy, **ALICE))
         acceptance = attestation_pb2.AcceptMeasurementsRequest(
-            name="nodes/n1", measurements_digest=value(1), reason="why not"
+            name="nodes/n1", measurements_digest=register_value(1), reason="why not"
         )
         await refuses(denied, attestation.AcceptMeasurements(acceptance, **ALICE))
         # An artifact that states measurements accepts them in advance.
         artifact = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id="a1")
         artifact.spec.kind = supply_chain_pb2.ARTIFACT_KIND_PACKAGE
         artifact.spec.component, artifact.spec.version = "gateway", "2.0"
-        artifact.spec.digest = value(1)
+        artifact.spec.digest = register_value(1)
         await controller.stub.CreateArtifact(artifact, **ALICE)
         artifact.artifact_id = "a2"
-        artifact.spec.measurements.files.add(name="/gateway", digest=value(1))
+        artifact.spec.measurements.files.add(name="/gateway", digest=register_value(1))
         await refuses(denied, controller.stub.CreateArtifact(artifact, **ALICE), role="domain-admin")
         stated = (await controller.stub.CreateArtifact(artifact, **ADMIN)).artifact
         # Nor can they be stated for another version.

@@ -22,19 +22,19 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, policy_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
 AUDIT, LOG = "LANE_AUDIT", "LANE_UNSPECIFIED"
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
 @pytest.fixture
-async def top(federation: Federation) -> Controller:
+async def top(federation: UnlinkedFederation) -> Controller:
     return await federation.start_root()
 
 
@@ -56,7 +56,7 @@ async def audit(at: Controller, number: int, domain: str = "global", **fields: A
     await at.submit(decide)
 
 
-async def listed(at: Controller, page_size: int = 0, **fields: Any) -> list[str]:
+async def list_audited_resources(at: Controller, page_size: int = 0, **fields: Any) -> list[str]:
     """Resources of all entries, page by page."""
     found: list[str] = []
     token = ""
@@ -69,7 +69,7 @@ async def listed(at: Controller, page_size: int = 0, **fields: Any) -> list[str]
             return found
 
 
-async def verified(at: Controller, **fields: Any) -> list[audit_pb2.VerifyAuditResponse]:
+async def verify_audit(at: Controller, **fields: Any) -> list[audit_pb2.VerifyAuditResponse]:
     request = audit_pb2.VerifyAuditRequest(**fields)
     return [step async for step in at.api.verify_audit(request, as_caller())]
 
@@ -88,7 +88,7 @@ def edit_commit(at: Controller, offset: int, change: Any) -> None:
 
 
 async def test_entries_are_listed_newest_first_across_streams_and_pages(
-    federation: Federation, top: Controller
+    federation: UnlinkedFederation, top: Controller
 ) -> None:
     await audit(top, 0)
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
@@ -99,11 +99,11 @@ async def test_entries_are_listed_newest_first_across_streams_and_pages(
     await audit(top, 4, "edge-zone-a1")
     expected = [f"nodes/n{n}" for n in (4, 3, 2, 1, 0)]
     for page_size in (0, 1, 2, 5):
-        assert await listed(top, page_size) == expected
-    assert await listed(top, 1, domain="edge-zone-a1") == ["nodes/n4", "nodes/n2", "nodes/n1"]
+        assert await list_audited_resources(top, page_size) == expected
+    assert await list_audited_resources(top, 1, domain="edge-zone-a1") == ["nodes/n4", "nodes/n2", "nodes/n1"]
 
 
-async def test_late_entries_are_ordered_by_their_timestamp(federation: Federation, top: Controller) -> None:
+async def test_late_entries_are_ordered_by_their_timestamp(federation: UnlinkedFederation, top: Controller) -> None:
     """As a restored controller takes back what its peers hold, or one that was cut off brings what it has."""
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(0, 8, 2):
@@ -114,9 +114,9 @@ async def test_late_entries_are_ordered_by_their_timestamp(federation: Federatio
     await top.receive_from(zone)
     expected = [f"nodes/n{n}" for n in reversed(range(8))]
     for page_size in (0, 1, 3):
-        assert await listed(top, page_size) == expected
+        assert await list_audited_resources(top, page_size) == expected
     top.state.audits.clear()
-    assert await listed(top, 3) == expected
+    assert await list_audited_resources(top, 3) == expected
 
 
 async def test_several_entries_of_one_commit_are_listed_once_each(top: Controller) -> None:
@@ -127,7 +127,7 @@ async def test_several_entries_of_one_commit_are_listed_once_each(top: Controlle
     await top.submit(decide)
     expected = [f"nodes/n{n}" for n in reversed(range(7))]
     for page_size in (1, 3, 7):
-        assert await listed(top, page_size) == expected
+        assert await list_audited_resources(top, page_size) == expected
 
 
 async def test_concurrent_writes_do_not_duplicate_or_skip_entries(top: Controller) -> None:
@@ -150,7 +150,7 @@ async def test_entries_no_longer_in_memory_are_read_from_the_log(
         await audit(top, number)
     while len(top.state.audits) > 2:
         top.state.audits.popleft()
-    assert await listed(top, 4) == [f"nodes/n{n}" for n in (5, 4, 3, 2, 1, 0)]
+    assert await list_audited_resources(top, 4) == [f"nodes/n{n}" for n in (5, 4, 3, 2, 1, 0)]
 
 
 async def test_filters_match_exactly_and_a_long_search_continues_with_a_token(
@@ -165,10 +165,14 @@ async def test_filters_match_exactly_and_a_long_search_continues_with_a_token(
             reason="UNCONFIRMED" if number == 2 else "",
         )
     monkeypatch.setattr("controller.features.audit.api.MAX_SCANNED_ENTRIES", 2)
-    assert await listed(top, principal="user:bob") == ["nodes/n1"]
-    assert await listed(top, resource="nodes/n3") == ["nodes/n3"]
-    assert await listed(top, reason="UNCONFIRMED") == ["nodes/n2"]
-    assert await listed(top, outcome=audit_pb2.AUDIT_OUTCOME_DENIED) == ["nodes/n5", "nodes/n3", "nodes/n1"]
+    assert await list_audited_resources(top, principal="user:bob") == ["nodes/n1"]
+    assert await list_audited_resources(top, resource="nodes/n3") == ["nodes/n3"]
+    assert await list_audited_resources(top, reason="UNCONFIRMED") == ["nodes/n2"]
+    assert await list_audited_resources(top, outcome=audit_pb2.AUDIT_OUTCOME_DENIED) == [
+        "nodes/n5",
+        "nodes/n3",
+        "nodes/n1",
+    ]
 
 
 async def test_invalid_or_mismatched_page_token_is_rejected(top: Controller) -> None:
@@ -185,7 +189,7 @@ async def test_invalid_or_mismatched_page_token_is_rejected(top: Controller) -> 
             await top.api.list_audit_entries(bad, as_caller())
 
 
-async def test_a_watch_sends_entries_as_they_are_committed(federation: Federation, top: Controller) -> None:
+async def test_a_watch_sends_entries_as_they_are_committed(federation: UnlinkedFederation, top: Controller) -> None:
     await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     request = audit_pb2.WatchAuditEntriesRequest(domain="edge-zone-a1")
     async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:
@@ -198,7 +202,7 @@ async def test_a_watch_sends_entries_as_they_are_committed(federation: Federatio
         assert entry.HasField("time")
 
 
-async def test_a_follower_that_reconnects_misses_nothing(federation: Federation, top: Controller) -> None:
+async def test_a_follower_that_reconnects_misses_nothing(federation: UnlinkedFederation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
     async def follow(request: audit_pb2.WatchAuditEntriesRequest, count: int) -> list[str]:
@@ -232,13 +236,13 @@ async def test_a_follower_that_reconnects_misses_nothing(federation: Federation,
     assert await follow(live, 1) == ["nodes/n21"]
 
 
-async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Federation, top: Controller) -> None:
+async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: UnlinkedFederation, top: Controller) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(5):
         await audit(zone, number, "edge-zone-a1")
         await zone.write(Key("edge-zone-a1", "policies/p", POLICY), policy_pb2.PolicySpec(version=str(number)))
     await top.receive_from(zone)
-    steps = await verified(top, all_lanes=True)
+    steps = await verify_audit(top, all_lanes=True)
     assert steps[0].progress.commits_total == top.state.next_offset
     streams = [s.stream for s in steps if s.WhichOneof("step") == "stream"]
     assert len(streams) == len(top.state.streams)
@@ -248,7 +252,7 @@ async def test_intact_log_verifies_with_all_seals_in_all_lanes(federation: Feder
     summary = steps[-1].summary
     assert (summary.streams, summary.corrupt_streams) == (len(streams), 0)
     assert summary.head_hash == (await top.replica.log.head()).hash.hex()
-    one_lane = await verified(top, domain="edge-zone-a1")
+    one_lane = await verify_audit(top, domain="edge-zone-a1")
     lanes = {s.stream.stream.lane for s in one_lane if s.WhichOneof("step") == "stream"}
     assert lanes == {stream_pb2.LANE_AUDIT}
 
@@ -260,7 +264,7 @@ async def test_modified_byte_in_the_stored_log_is_detected_and_located(top: Cont
     end = top.state.next_offset
     offset = {"first": end - 8, "middle": end - 4, "last": end - 1}[place]
     edit_commit(top, offset, lambda b: b.replace(b"nothing to see", b"nothing to sEe"))
-    steps = await verified(top)
+    steps = await verify_audit(top)
     found = faults(steps)
     assert set(found) == {AUDIT, LOG}
     assert f"(commit {offset})" in found[AUDIT]
@@ -272,7 +276,7 @@ async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(top:
     for number in range(3):
         await audit(top, number)
     edit_commit(top, top.state.next_offset - 2, lambda b: b.replace(b"r1", b"r2"))
-    steps = await verified(top, all_lanes=True)
+    steps = await verify_audit(top, all_lanes=True)
     assert set(faults(steps)) == {LOG}
 
 
@@ -296,7 +300,7 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: C
             "UPDATE commits SET stored = ? WHERE log_offset = ?", (encode_commit(offset, stored[:32], forged), offset)
         )
         connection.execute("UPDATE log SET head = ?", (encode_head(head),))
-    found = faults(await verified(top))
+    found = faults(await verify_audit(top))
     assert set(found) == {AUDIT}
     assert "invalid signature" in found[AUDIT]
 
@@ -317,7 +321,7 @@ async def test_removed_commits_are_detected(top: Controller) -> None:
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
         gone = top.state.next_offset - 2
         connection.execute("DELETE FROM commits WHERE log_offset = ?", (gone,))
-    found = faults(await verified(top))
+    found = faults(await verify_audit(top))
     assert f"failed to read commit {gone}" in found[LOG]
     assert "could not be read from the log" in found[AUDIT]
 
@@ -328,5 +332,5 @@ async def test_concurrent_verifications_are_limited(top: Controller, monkeypatch
     async with aclosing(top.api.verify_audit(request, as_caller())) as running:
         await anext(running)
         with pytest.raises(ServiceError, match="too many concurrent audit verifications"):
-            await verified(top)
-    assert (await verified(top))[-1].HasField("summary")
+            await verify_audit(top)
+    assert (await verify_audit(top))[-1].HasField("summary")

@@ -29,7 +29,7 @@ from souverix.v1 import (
 )
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 ALLOWED, DENIED = audit_pb2.AUDIT_OUTCOME_ALLOWED, audit_pb2.AUDIT_OUTCOME_DENIED
 REJECTED = audit_pb2.AUDIT_OUTCOME_REJECTED
@@ -52,7 +52,7 @@ class Decision:
     reason: str = ""
 
 
-def binding(role: options_pb2.Role) -> access_pb2.CreateRoleBindingRequest:
+def binding_request(role: options_pb2.Role) -> access_pb2.CreateRoleBindingRequest:
     spec = access_pb2.RoleBindingSpec(role=role, members=["oidc:bob@corp"])
     return access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b2", spec=spec)
 
@@ -72,11 +72,11 @@ def domain_below(domain: str) -> domain_pb2.CreateDomainRequest:
     return request
 
 
-def revoking(fingerprint: str) -> revocation_pb2.RevokeCertificateRequest:
+def revoke_request(fingerprint: str) -> revocation_pb2.RevokeCertificateRequest:
     return revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint, reason="lost")
 
 
-def expecting() -> attestation_pb2.UpdateAttestationPolicyRequest:
+def attestation_policy_request() -> attestation_pb2.UpdateAttestationPolicyRequest:
     spec = attestation_pb2.AttestationPolicySpec(
         pinned_registers=["program"], on_failure=attestation_pb2.FAILURE_ACTION_ATTENTION
     )
@@ -85,7 +85,7 @@ def expecting() -> attestation_pb2.UpdateAttestationPolicyRequest:
     )
 
 
-def desired(version: str) -> node_pb2.UpdateNodeRequest:
+def desired_state_request(version: str) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(name="nodes/n1", desired_state=node_pb2.DesiredState(components=app(version)))
     )
@@ -93,7 +93,7 @@ def desired(version: str) -> node_pb2.UpdateNodeRequest:
 
 async def refused_by_the_gate(controller: Controller, who: Any) -> None:
     await controller.stub.UpdateSupplyPolicy(gate_closed(), **as_(ADMIN))
-    await controller.stub.UpdateNode(desired("2"), **who)
+    await controller.stub.UpdateNode(desired_state_request("2"), **who)
 
 
 QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
@@ -102,16 +102,16 @@ NODE = "nodes/n1"
 
 DECISIONS = {
     "a change without a role": Decision(
-        lambda c, who: c.stub.UpdateNode(desired("1"), **who),
+        lambda c, who: c.stub.UpdateNode(desired_state_request("1"), **who),
         ALICE, f"{FLEET}UpdateNode", DENIED, "nodes/n1", "ACCESS_DENIED"),
     "a read without a role": Decision(
         lambda c, who: c.stub.ListPolicies(policy_pb2.ListPoliciesRequest(), **who),
         ALICE, "souverix.v1.PolicyService/ListPolicies", DENIED, "", "ACCESS_DENIED"),
     "a role given": Decision(
-        lambda c, who: c.stub.CreateRoleBinding(binding(options_pb2.ROLE_VIEWER), **who),
+        lambda c, who: c.stub.CreateRoleBinding(binding_request(options_pb2.ROLE_VIEWER), **who),
         ADMIN, f"{ACCESS}CreateRoleBinding", ALLOWED, "domains/global/bindings/b2"),
     "a role that was not one's to give": Decision(
-        lambda c, who: c.stub.CreateRoleBinding(binding(options_pb2.ROLE_FLEET_ADMIN), **who),
+        lambda c, who: c.stub.CreateRoleBinding(binding_request(options_pb2.ROLE_FLEET_ADMIN), **who),
         "user:domain-admin", f"{ACCESS}CreateRoleBinding", DENIED, "domains/global/bindings/b2", "ACCESS_DENIED"),
     "a role taken back": Decision(
         lambda c, who: c.stub.DeleteRoleBinding(
@@ -154,17 +154,17 @@ DECISIONS = {
         lambda c, who: c.stub.CreateDomain(domain_below("region-a"), **who),
         ADMIN, "souverix.v1.DomainService/CreateDomain", ALLOWED, "domains/region-a"),
     "certificates revoked": Decision(
-        lambda c, who: c.stub.RevokeCertificate(revoking("ab" * 32), **who),
+        lambda c, who: c.stub.RevokeCertificate(revoke_request("ab" * 32), **who),
         ADMIN, f"{REVOCATION}RevokeCertificate", ALLOWED,
         f"domains/global/revocations/sha256-{'ab' * 32}"),
     "certificates that are not one's to revoke": Decision(
-        lambda c, who: c.stub.RevokeCertificate(revoking("ab" * 32), **who),
+        lambda c, who: c.stub.RevokeCertificate(revoke_request("ab" * 32), **who),
         OPERATOR, f"{REVOCATION}RevokeCertificate", DENIED, "global", "ACCESS_DENIED"),
     "no certificate at all": Decision(
-        lambda c, who: c.stub.RevokeCertificate(revoking("none"), **who),
+        lambda c, who: c.stub.RevokeCertificate(revoke_request("none"), **who),
         ADMIN, f"{REVOCATION}RevokeCertificate", REJECTED, "", "INVALID_ARGUMENT"),
     "what nodes must prove": Decision(
-        lambda c, who: c.stub.UpdateAttestationPolicy(expecting(), **who),
+        lambda c, who: c.stub.UpdateAttestationPolicy(attestation_policy_request(), **who),
         ADMIN, f"{ATTESTATION}UpdateAttestationPolicy", ALLOWED, "domains/global/attestation-policy"),
     "measurements that nobody made": Decision(
         lambda c, who: c.stub.AcceptMeasurements(
@@ -192,9 +192,9 @@ def as_(principal: str) -> Any:
 
 
 @pytest.fixture
-async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
+async def rbac_root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, a node, a binding, and somebody with half the rights."""
-    async with root_served(tmp_path / "root", access=AccessSection("enforce", (ADMIN,))) as controller:
+    async with serve_root(tmp_path / "root", access=AccessSection("enforce", (ADMIN,))) as controller:
         node = node_pb2.CreateNodeRequest(domain="global", node_id="n1")
         await controller.stub.CreateNode(node, **as_(ADMIN))
         given = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:domain-admin"])
@@ -211,15 +211,15 @@ def entries(controller: Controller, since: int) -> list[audit_pb2.AuditRecord]:
 
 
 @pytest.mark.parametrize("name", DECISIONS)
-async def test_security_decision_has_a_complete_audit_entry(enforced: Controller, name: str) -> None:
+async def test_security_decision_has_a_complete_audit_entry(rbac_root: Controller, name: str) -> None:
     decision = DECISIONS[name]
-    before = len(enforced.replica.state.audits)
+    before = len(rbac_root.replica.state.audits)
     try:
-        await decision.act(enforced, as_(decision.principal))
+        await decision.act(rbac_root, as_(decision.principal))
     except grpc.aio.AioRpcError:
         assert decision.outcome != ALLOWED, name
     # What another did to bring it about is on record as well.
-    [record] = [r for r in entries(enforced, before) if r.principal == decision.principal]
+    [record] = [r for r in entries(rbac_root, before) if r.principal == decision.principal]
     assert record.action == decision.action
     assert record.outcome == decision.outcome
     assert record.resource == decision.resource

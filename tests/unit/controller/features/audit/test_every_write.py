@@ -29,16 +29,16 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2
-from tests.support.builders.advisories import case
+from tests.support.builders.advisories import read_case
 from tests.support.builders.components import app
-from tests.unit.controller.enrolling import enrolling, laid_out
-from tests.unit.controller.features.advisories.vex.signing import exemption, signed
+from tests.unit.controller.enrolling import create_enrollment_files, serve_enrollment
+from tests.unit.controller.features.advisories.vex.signing import exemption_spec, signed_vex
 from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor
-from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
-from tests.unit.controller.features.supply.signers import enveloped, provenance
+from tests.unit.controller.features.moves.moving_zone import MOVE, move_zone, wait_until_in_sync
+from tests.unit.controller.features.supply.signers import signed_envelope, slsa_provenance
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
@@ -116,7 +116,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
 
 
 async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
-    envelope = enveloped(builder, provenance())
+    envelope = signed_envelope(builder, slsa_provenance())
     kinds: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
         ("Policy", "policies", "v1", {"version": "v1", "components": app("7.1"), "strategy": {"max_unavailable": 1}}),
         ("RoleBinding", "bindings", "user:bob", {"role": "ROLE_VIEWER", "members": ["user:bob"]}),
@@ -138,10 +138,12 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     job = {"action": {"ping": {}}, "node_filter": "tags:lab"}
     await check("CreateJob", "create", "-> tags:lab", domain="global", job_id="x", spec=job)
     await check("DeleteJob", "delete", "tags:lab ->", name="domains/global/jobs/x")
-    document = signed(case("cyclonedx-vex"))
+    document = signed_vex(read_case("cyclonedx-vex"))
     await check("CreateVexDocument", "create", "content:  -> (", domain="global", document_id="x", spec=document)
     await check("DeleteVexDocument", "delete", "content: (", name="domains/global/vex-documents/x")
-    await check("CreateExemption", "create", "-> lookups are off", domain="global", exemption_id="x", spec=exemption())
+    await check(
+        "CreateExemption", "create", "-> lookups are off", domain="global", exemption_id="x", spec=exemption_spec()
+    )
     name = "domains/global/exemptions/x"
     await check("UpdateExemption", "update", "-> later", exemption={"name": name, "spec": {"component": "later"}})
     await check("DeleteExemption", "delete", "later ->", name=name)
@@ -162,11 +164,11 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     await check("UploadSbom", "upload", "-> global", data=sbom.encode())
     await check("UploadEnvelope", "upload", "-> global", data=envelope.document)
     await check("UploadPayload", "upload", "-> global", digest=DIGEST, size_bytes=1, data=b"x")
-    await check("ImportAdvisories", "import", "-> 1 advisories", data=case("osv-pypi-unsorted"))
+    await check("ImportAdvisories", "import", "-> 1 advisories", data=read_case("osv-pypi-unsorted"))
     await check("DeletePayload", "delete", "true ->", digest=DIGEST)
 
 
-async def write_federation(check: Auditor, top: Controller, federation: Federation) -> None:
+async def write_federation(check: Auditor, top: Controller, federation: UnlinkedFederation) -> None:
     zone = await federation.start_below(top, "z-control", "z", master=top.name)
 
     await top.create_policy("z", "p")
@@ -221,7 +223,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
 
 
 async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSigner) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
         top = await federation.start_root()
         check = Auditor(top.stub)
@@ -234,22 +236,22 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
 
 async def test_each_domain_move_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "must_report_cutoff", lambda *_: False)  # So the move must be closed by hand.
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
-        await in_sync(tree["global"], "zone")
+        await wait_until_in_sync(tree["global"], "zone")
         check = Auditor(tree["global"].stub)
         await check("StartMove", "move", "parent:  -> b", **MOVE | {"successor": "zone-x"})
         await check("CancelMove", "cancel-move", "-> CANCEL", domain="zone")
-        await moved(tree)
+        await move_zone(tree)
         await check("CloseMove", "close-move", "a-control ->", domain="zone")
     assert check.checked == OF_MOVES
 
 
 async def test_each_certificate_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "EARLIEST_RENEWAL_FRACTION", 0.0)
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         check, certificates = Auditor(zone.stub), zone.federation.certificates
         spec = {"kind": "ENROLLMENT_KIND_NODE", "needs_approval": True, "max_uses": 3}
         made = await check("CreateJoinToken", "create", "kind:  -> NODE", spec=spec)

@@ -11,7 +11,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
-from tests.unit.controller.blocked_runs import ACCEPT, DISCARD, blocked_run, build_run, decide, root
+from tests.unit.controller.blocked_runs import ACCEPT, DISCARD, blocked_run, build_run, root, write_batch_decision
 from tests.unit.controller.harness import Controller, as_caller
 
 __all__ = ["blocked_run", "root"]
@@ -38,7 +38,7 @@ async def test_entry_accepted_while_disconnected_is_delivered(root: Controller, 
     assert actions == ["first"]
     assert (await read_until_bookmark(root, token))[0] == []
 
-    await decide(root, blocked_run, ACCEPT)
+    await write_batch_decision(root, blocked_run, ACCEPT)
 
     actions, token = await read_until_bookmark(root, token)
     assert "late" in actions
@@ -53,7 +53,7 @@ async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
         while not (await anext(watch)).bookmark:
             pass
         await audit(root, "first")
-        await decide(root, blocked_run, ACCEPT)
+        await write_batch_decision(root, blocked_run, ACCEPT)
         response = await anext(watch)
 
     actions, _ = await read_until_bookmark(root, response.resume_token)
@@ -61,7 +61,7 @@ async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
 
 
 async def test_discarded_entry_is_neither_watched_nor_listed(root: Controller, blocked_run: event_pb2.Run) -> None:
-    await decide(root, blocked_run, DISCARD)
+    await write_batch_decision(root, blocked_run, DISCARD)
 
     assert (await read_until_bookmark(root))[0] == []
     request = audit_pb2.ListAuditEntriesRequest(action="late")

@@ -32,11 +32,11 @@ from souverix.cli.output.times import parse_day
 from souverix.v1 import access_pb2, artifact_pb2, audit_pb2, command_pb2, node_pb2, policy_pb2, tunnel_pb2
 from tests.support.builders.components import app
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.moves.moving_zone import call, refusal
+from tests.unit.controller.features.moves.moving_zone import call_rpc, rpc_error_text
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.neighbours import request_for
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 NORA = (("souverix-principal", "user:nora"),)
@@ -46,22 +46,22 @@ NORA = (("souverix-principal", "user:nora"),)
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """Two domains, each with a node and a policy "radio". Nora operates the north."""
     access = AccessSection("enforce", ("user:tester",))
-    async with root_served(tmp_path, FEATURES, access=access) as top:
+    async with serve_root(tmp_path, FEATURES, access=access) as top:
         for domain in ("north", "south"):
             await top.declare(domain)
             await top.create_policy(domain, "radio")
-            await call(top, "CreateNode", domain=domain, node_id=f"{domain[0]}1")
+            await call_rpc(top, "CreateNode", domain=domain, node_id=f"{domain[0]}1")
         spec = access_pb2.RoleBindingSpec(role="ROLE_OPERATOR", members=["user:nora"])
         binding = access_pb2.CreateRoleBindingRequest(domain="north", binding_id="b", spec=spec)
         await top.stub.CreateRoleBinding(binding, metadata=PRINCIPAL)
         yield top
 
 
-async def asked(place: Controller, user: str = "", **filters: Any) -> list[audit_pb2.AuditRecord]:
-    reply = await call(place, "ListAuditEntries", user, **filters)
+async def list_audit_records(place: Controller, user: str = "", **filters: Any) -> list[audit_pb2.AuditRecord]:
+    reply = await call_rpc(place, "ListAuditEntries", user, **filters)
     records = [each.record for each in reply.entries]
     if token := reply.next_page_token:
-        records += await asked(place, user, **filters | {"page_token": token})
+        records += await list_audit_records(place, user, **filters | {"page_token": token})
     return records
 
 
@@ -69,7 +69,7 @@ async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(t
     at = ("--server", top.address, "--principal", "user:tester")
     for power in ("10", "20"):
         await ctl("set", "policy", "north/radio", "--config", f"app:tx.power={power}", "--reason", "Störung 100%", *at)
-    day = (await call(top, "ListAuditEntries")).entries[0].time.ToDatetime().date()
+    day = (await call_rpc(top, "ListAuditEntries")).entries[0].time.ToDatetime().date()
 
     ran = await ctl("get", "audit", "--resource", "north/radio", "--on", str(day), *at)
 
@@ -117,14 +117,16 @@ def test_weekday_resolves_to_its_last_occurrence_before_today() -> None:
 
 async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
     for name in ("domains/north/policies/radio", "policy/north/radio", "north/radio"):
-        assert [each.resource for each in await asked(top, resource=name)] == ["domains/north/policies/radio"]
-    assert len(await asked(top, resource="radio")) == 2
+        assert [each.resource for each in await list_audit_records(top, resource=name)] == [
+            "domains/north/policies/radio"
+        ]
+    assert len(await list_audit_records(top, resource="radio")) == 2
     earlier = audit_pb2.AuditRecord(action="node.quarantined", resource="domains/north/nodes/n1")
     await top.write(Key("north", f"audit/{top.name}", AUDIT), earlier)
-    await call(top, "MoveNode", name="nodes/n1", domain="south")
-    await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"ping": {}})
+    await call_rpc(top, "MoveNode", name="nodes/n1", domain="south")
+    await call_rpc(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"ping": {}})
     for name in ("n1", "node/n1", "nodes/n1", "north/n1", "domains/south/nodes/n1"):
-        verbs = [each.verb for each in await asked(top, resource=name)]
+        verbs = [each.verb for each in await list_audit_records(top, resource=name)]
         assert verbs == ["issue", "move", "move", "quarantine", "create"]
 
 
@@ -136,11 +138,11 @@ async def test_a_period_is_read_from_the_log_in_pages(top: Controller, monkeypat
         record = audit_pb2.AuditRecord(resource=f"bundles/{name}")
         await top.write(Key("north", f"audit/{top.name}", AUDIT), record)
     assert not top.state.audits
-    end = (await call(top, "ListAuditEntries")).entries[0].time
+    end = (await call_rpc(top, "ListAuditEntries")).entries[0].time
     period = {"start_time": timestamp(end.ToMilliseconds() - 2500), "end_time": end}
-    assert [each.resource for each in await asked(top, **period)] == ["bundles/c", "bundles/b"]
-    assert len(await asked(top, resource="bundle/c")) == 1
-    assert "must be after" in await refusal(top, "ListAuditEntries", start_time=end, end_time=end)
+    assert [each.resource for each in await list_audit_records(top, **period)] == ["bundles/c", "bundles/b"]
+    assert len(await list_audit_records(top, resource="bundle/c")) == 1
+    assert "must be after" in await rpc_error_text(top, "ListAuditEntries", start_time=end, end_time=end)
 
 
 async def test_watch_supports_the_list_filters(top: Controller) -> None:
@@ -148,27 +150,27 @@ async def test_watch_supports_the_list_filters(top: Controller) -> None:
     watch = top.stub.WatchAuditEntries(request, metadata=PRINCIPAL)
     assert (await watch.read()).bookmark
     for node in ("n1", "s1"):
-        await call(top, "DeleteNode", name=f"nodes/{node}")
+        await call_rpc(top, "DeleteNode", name=f"nodes/{node}")
     assert (await watch.read()).changed.record.resource == "nodes/s1"
     watch.cancel()
 
 
 async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
     items = [{"node_id": f"b{n}", "spec": {"region": "eu"}} for n in range(500)]
-    await call(top, "BatchCreateNodes", items=items)
-    [first], [last] = await asked(top, resource="b0"), await asked(top, resource="b499")
+    await call_rpc(top, "BatchCreateNodes", items=items)
+    [first], [last] = await list_audit_records(top, resource="b0"), await list_audit_records(top, resource="b499")
     assert {each.resource for each in first.changes} == {"nodes/b0"}
     assert (last.changes_truncated, last.changes[0].new_value) == (True, "(cut)")
-    entry = (await call(top, "ListAuditEntries")).entries[0]
+    entry = (await call_rpc(top, "ListAuditEntries")).entries[0]
     entry.record.justification = "\N{ROCKET}" * 1024
     assert len(encode_audit_entry(entry)) < MAX_MESSAGE_BYTES
 
 
 async def test_zone_operator_cannot_see_entries_of_another_zone(top: Controller) -> None:
-    await call(top, "IssueCommand", targets={"nodes": ["n1", "s1"]}, action={"ping": {}})
-    [issued] = await asked(top, "user:nora", action="issue")
+    await call_rpc(top, "IssueCommand", targets={"nodes": ["n1", "s1"]}, action={"ping": {}})
+    [issued] = await list_audit_records(top, "user:nora", action="issue")
     assert [each.new_value for each in issued.changes if each.field == "command.nodes"] == ["n1"]
-    assert "NOT_FOUND" in await refusal(top, "ListAuditEntries", "user:nora", resource="s1")
+    assert "NOT_FOUND" in await rpc_error_text(top, "ListAuditEntries", "user:nora", resource="s1")
 
 
 async def test_entry_excludes_data_reported_by_nodes(top: Controller) -> None:
@@ -177,7 +179,7 @@ async def test_entry_excludes_data_reported_by_nodes(top: Controller) -> None:
         write_audit(proposal, audit_pb2.AuditRecord(resource="nodes/n1"), domain="north")
 
     await top.submit(decide)
-    assert not (await asked(top))[0].changes
+    assert not (await list_audit_records(top))[0].changes
 
 
 def test_secrets_are_redacted_and_long_values_are_truncated_around_the_change() -> None:
@@ -194,28 +196,28 @@ def test_secrets_are_redacted_and_long_values_are_truncated_around_the_change() 
 
 
 async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Controller) -> None:
-    command = (await call(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"collect_logs": {}})).command
-    await call(top, "ListDeliveries", name=command.name)
-    assert not await asked(top, action="read-logs")
+    command = (await call_rpc(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"collect_logs": {}})).command
+    await call_rpc(top, "ListDeliveries", name=command.name)
+    assert not await list_audit_records(top, action="read-logs")
     done = command_pb2.Delivery(command_id=command.id, node="n1", state="DELIVERY_STATE_SUCCEEDED", output={"log": "x"})
     await top.write(get_delivery_key(DeliveryTarget("north", command.id, "n1")), done)
     for _ in range(2):
-        await call(top, "ListDeliveries", name=command.name)
-        await call(top, "ListCommands", "user:nora", node="n1")
+        await call_rpc(top, "ListDeliveries", name=command.name)
+        await call_rpc(top, "ListCommands", "user:nora", node="n1")
     watch = command_pb2.WatchDeliveriesRequest(name=command.name)
     assert [each async for each in top.stub.WatchDeliveries(watch, metadata=(*PRINCIPAL, ("souverix-reason", "again")))]
-    reads = await asked(top, action="read-logs", resource="n1")
+    reads = await list_audit_records(top, action="read-logs", resource="n1")
     assert [each.principal for each in reads] == ["user:tester", "user:nora", "user:tester"]
 
     sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
     blob = (await top.stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=sbom)]), metadata=PRINCIPAL)).sbom
     download = node_pb2.DownloadBlobRequest(digest=blob.digest)
     assert [each async for each in top.stub.DownloadBlob(download, metadata=PRINCIPAL)]
-    assert [each.verb for each in await asked(top, resource=blob.digest)] == ["download", "upload"]
+    assert [each.verb for each in await list_audit_records(top, resource=blob.digest)] == ["download", "upload"]
 
 
 async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         root, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
         await tree.start()
 
@@ -225,14 +227,14 @@ async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Pa
 
         await until(lambda: zone.links.link_up(root.name), "the link")
         await create("n1", "console")
-        [record] = await asked(root, resource="n1")
+        [record] = await list_audit_records(root, resource="n1")
         assert (record.justification, list(record.via)) == ("new mast", [zone.name])
         assert record.origin == audit_pb2.AUDIT_ORIGIN_DECLARED_CONSOLE
 
         await root.stop()
         await until(lambda: not zone.links.link_up(root.name), "the cut")
         await create("n2", "rollout")  # No client can claim a controller's way.
-        [record] = await asked(zone, resource="n2")
+        [record] = await list_audit_records(zone, resource="n2")
         assert (record.justification, record.reason) == ("new mast", "UNCONFIRMED")
         assert record.origin == audit_pb2.AUDIT_ORIGIN_API
 
@@ -245,7 +247,7 @@ async def test_entry_for_the_largest_grant_lists_every_member(top: Controller) -
     members = [f"user:{n:0100}@example.org" for n in range(MAX_MEMBERS)]
     spec = {"role": "ROLE_OPERATOR", "members": members}
     await send(top, "CreateRoleBinding", domain="north", binding_id="all", spec=spec)
-    [grant] = await asked(top, resource="north/all")
+    [grant] = await list_audit_records(top, resource="north/all")
     assert [each.new_value for each in grant.changes if "members" in each.field] == members
 
 
@@ -254,7 +256,7 @@ async def test_diff_of_a_long_list_shows_additions_and_removals(top: Controller)
     for tags in (["a", *same, "y"], ["b", *same, "z"]):
         node = {"name": "nodes/n1", "spec": {"tags": tags}}
         await send(top, "UpdateNode", node=node, update_mask="spec")
-    changes = (await asked(top))[0].changes
+    changes = (await list_audit_records(top))[0].changes
     assert [(each.old_value, each.new_value) for each in changes] == [("", "b, z"), ("a, y", "")]
 
 
@@ -264,7 +266,7 @@ async def test_padding_one_field_cannot_hide_other_changes(top: Controller) -> N
         "priority": 7,
     }
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
-    [record] = await asked(top, resource="padded")
+    [record] = await list_audit_records(top, resource="padded")
     shown = {each.field: each.new_value for each in record.changes}
     assert (shown["policy.priority"], shown["policy.components.app.configuration"]) == ("7", "(cut)")
     assert shown["policy.components.db.target_version"] == "9"
@@ -278,25 +280,25 @@ async def test_multi_domain_command_is_audited_in_each_domain(top: Controller, m
     await asyncio.gather(*(send(top, "CreateNode", domain=each, node_id=each) for each in names))
     command = {"targets": {"nodes": [*names, "n1"]}, "action": {"restart": {}}, "override_constraints": "fire"}
     await send(top, "IssueCommand", **command)
-    records = await asked(top, "user:nora", resource="n1")
+    records = await list_audit_records(top, "user:nora", resource="n1")
     assert [each.verb for each in records] == ["issue", "override", "create"]
 
     monkeypatch.setattr(entries, "MAX_ENTRIES_BYTES", 1000)
     issued = (await send(top, "IssueCommand", **command)).command
-    assert [each.verb for each in await asked(top, resource=issued.name)] == ["issue", "override"]
+    assert [each.verb for each in await list_audit_records(top, resource=issued.name)] == ["issue", "override"]
 
 
 async def test_rejected_batch_item_is_audited(top: Controller) -> None:
     items = [{"domain": "north", "node_id": each} for each in ("n1", "n2", "N 3")]
     await send(top, "BatchCreateNodes", NORA, items=items)
-    refused = await asked(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
+    refused = await list_audit_records(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
     assert {each.resource for each in refused} == {"nodes/n1", "nodes/N 3"}
 
 
 async def test_denied_creation_records_the_intended_resource(top: Controller) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role"):
         await send(top, "CreatePolicy", NORA, domain="north", policy_id="mine", spec={})
-    assert [each.reason for each in await asked(top, resource="north/mine")] == ["ACCESS_DENIED"]
+    assert [each.reason for each in await list_audit_records(top, resource="north/mine")] == ["ACCESS_DENIED"]
 
 
 async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_node(top: Controller) -> None:
@@ -308,5 +310,5 @@ async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_no
             await top.stub.ReadLogs([tunnel_pb2.ReadLogsRequest(node=node)], metadata=NORA).read()
         told.add(denied.value.details())
     assert len(told) == 1
-    [record] = await asked(top, resource="s1", action="logs", domain="south")
+    [record] = await list_audit_records(top, resource="s1", action="logs", domain="south")
     assert (record.principal, record.reason) == ("user:nora", "ACCESS_DENIED")

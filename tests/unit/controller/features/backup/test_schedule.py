@@ -19,7 +19,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore
 from tests.support.clock import Clock
-from tests.unit.controller.replica.compacting import Compacting, leader
+from tests.unit.controller.replica.compacting import CompactingReplica, leader
 from tools.lab.waiting import until
 
 __all__ = ["leader"]
@@ -49,7 +49,7 @@ def backups(directory: Path) -> list[Path]:
     return [*directory.glob("*.tar"), *directory.glob("*.tar.age")]
 
 
-async def attempt(at: Compacting, directory: Path, new_backup: Callable[[], BackupBuilder] | None = None) -> str:
+async def attempt(at: CompactingReplica, directory: Path, new_backup: Callable[[], BackupBuilder] | None = None) -> str:
     """Runs a schedule that keeps one backup, until its first attempt has ended. Returns the problem, if any."""
     replica = at.replica
     replica.config = replace(replica.config, backup=BackupSection(str(directory), keep=1))
@@ -70,13 +70,13 @@ async def attempt(at: Compacting, directory: Path, new_backup: Callable[[], Back
     return scheduled.status.problem
 
 
-async def test_only_its_owner_can_read_a_backup(leader: Compacting, directory: Path) -> None:
+async def test_only_its_owner_can_read_a_backup(leader: CompactingReplica, directory: Path) -> None:
     assert not await attempt(leader, directory)
     [file] = backups(directory)
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
-async def test_future_dated_backup_does_not_displace_new_ones(leader: Compacting, directory: Path) -> None:
+async def test_future_dated_backup_does_not_displace_new_ones(leader: CompactingReplica, directory: Path) -> None:
     misdated = earlier(directory, 2999)
     assert not await attempt(leader, directory)
     [file] = backups(directory)
@@ -84,7 +84,7 @@ async def test_future_dated_backup_does_not_displace_new_ones(leader: Compacting
 
 
 async def test_lowering_retention_frees_space_before_the_next_backup(
-    leader: Compacting, directory: Path, monkeypatch: pytest.MonkeyPatch
+    leader: CompactingReplica, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(schedule, "RESERVED_BYTES", 1 << 62)
     *_, newest = (earlier(directory, year) for year in (1991, 1992, 1993))
@@ -92,7 +92,7 @@ async def test_lowering_retention_frees_space_before_the_next_backup(
     assert backups(directory) == [newest]
 
 
-async def test_backup_failure_never_stops_the_controller(leader: Compacting, directory: Path) -> None:
+async def test_backup_failure_never_stops_the_controller(leader: CompactingReplica, directory: Path) -> None:
     def fail() -> BackupBuilder:
         raise ValueError("unforeseen")
 
@@ -100,7 +100,7 @@ async def test_backup_failure_never_stops_the_controller(leader: Compacting, dir
 
 
 async def test_new_keys_are_backed_up_long_before_the_next_backup_is_due(
-    leader: Compacting, directory: Path, clock: Clock
+    leader: CompactingReplica, directory: Path, clock: Clock
 ) -> None:
     replica = leader.replica
     settings = BackupSection(str(directory), encrypt_to=new_key()[1])

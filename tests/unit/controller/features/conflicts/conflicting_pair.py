@@ -10,13 +10,13 @@ from federation.events.clock import ms_to_hlc
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, conflict_pb2, policy_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation
+from tests.unit.controller.unlinked_federation import UnlinkedFederation
 from tools.lab.waiting import until
 
 POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 
-class Pair:
+class ConflictingPair:
     """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
 
     def __init__(self, top: Controller, zone: Controller) -> None:
@@ -41,8 +41,10 @@ class Pair:
         return conflict
 
 
-async def pair_in(federation: Federation, autonomy: authority_pb2.Autonomy | None = None) -> Pair:
+async def run_conflicting_pair(
+    federation: UnlinkedFederation, autonomy: authority_pb2.Autonomy | None = None
+) -> ConflictingPair:
     top = await federation.start_root()
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy)
     await top.receive_from(zone)
-    return Pair(top, zone)
+    return ConflictingPair(top, zone)

@@ -19,24 +19,24 @@ from federation.events.merge import compute_etag
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
+from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, ConflictingPair, run_conflicting_pair
 from tests.unit.controller.harness import as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
 
 
 @pytest.fixture
-async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
-    async with federation_in(tmp_path) as federation:
-        yield await pair_in(federation)
+async def pair(tmp_path: Path) -> AsyncIterator[ConflictingPair]:
+    async with run_unlinked_federation(tmp_path) as federation:
+        yield await run_conflicting_pair(federation)
 
 
 def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> Any:
     return conflict_pb2.RestoreConflictValueRequest(name=conflict.name, controller=controller, **fields)
 
 
-async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(pair: Pair) -> None:
+async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(pair: ConflictingPair) -> None:
     conflict = await pair.disagree()
     assert conflict.state == OPEN
     assert [s.winner for s in conflict.values] == [True, False]
@@ -52,7 +52,7 @@ async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_
     assert (await pair.get(pair.top, conflict.name)) == conflict
 
 
-async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(pair: Pair) -> None:
+async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(pair: ConflictingPair) -> None:
     conflict = await pair.disagree()
     reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name, request_id="r1"), as_caller())
     assert reply.conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
@@ -70,7 +70,9 @@ async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_c
         await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 
-async def test_a_restoration_is_forwarded_to_the_master_of_record(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_restoration_is_forwarded_to_the_master_of_record(
+    pair: ConflictingPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
     conflict = await pair.disagree()
     pair.top.scripted.up.add(pair.zone.name)
@@ -80,16 +82,16 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(pair: Pair, mo
 
 
 async def test_restoring_on_behalf_of_the_master_requires_autonomy(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         root, limited = await federation.start_root(), authority_pb2.Autonomy()
         region = await federation.start_below(root, "region-control", "region", autonomy=limited)
         zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-        conflict = await Pair(region, zone).disagree()
+        conflict = await ConflictingPair(region, zone).disagree()
         with pytest.raises(AuthorityError, match="is unreachable"):
             await region.api.restore_conflict_value(restore(conflict, region.name), as_caller())
 
 
-async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> None:
+async def test_invalid_restorations_are_rejected_with_a_reason(pair: ConflictingPair) -> None:
     conflict = await pair.disagree()
     call = pair.zone.api.restore_conflict_value
     with pytest.raises(InvalidWrite, match="has no value from stranger"):
@@ -114,7 +116,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> No
     assert pair.zone.state.siblings(POLICY) == held
 
 
-async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
+async def test_restored_placement_gets_the_next_epoch(pair: ConflictingPair) -> None:
     key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
     conflict = await pair.disagree(
         key, facts_pb2.Placement(domain="edge-zone-a1", epoch=4), facts_pb2.Placement(domain="edge-zone-a1", epoch=2)
@@ -123,7 +125,7 @@ async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
     assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
 
 
-async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pair) -> None:
+async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: ConflictingPair) -> None:
     names = []
     for number in range(5):
         key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
@@ -147,7 +149,9 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
     assert await listed(domain="global") == []
 
 
-async def test_page_of_blobs_stays_within_the_message_size_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_of_blobs_stays_within_the_message_size_limit(
+    pair: ConflictingPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for number in range(3):
         await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
     monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
@@ -160,7 +164,7 @@ async def test_page_of_blobs_stays_within_the_message_size_limit(pair: Pair, mon
     assert (len(found), pages) == (3, 3)
 
 
-async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pair) -> None:
+async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: ConflictingPair) -> None:
     first = await pair.disagree()
     request = conflict_pb2.WatchConflictsRequest(domain="edge-zone-a1")
     async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
@@ -177,7 +181,7 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pai
         assert {each.name: each.state == OPEN for each in missed} == {first.name: False, second.name: True}
 
 
-async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(pair: Pair) -> None:
+async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(pair: ConflictingPair) -> None:
     large = "x" * (150 * 1024)
     conflict = await pair.disagree(
         POLICY,
@@ -191,8 +195,10 @@ async def test_values_too_large_for_the_conflict_record_stay_readable_while_curr
 
 
 async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versions(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
-        pair = await pair_in(federation, authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True))
+    async with run_unlinked_federation(tmp_path) as federation:
+        pair = await run_conflicting_pair(
+            federation, authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
+        )
         key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
         conflict = await pair.disagree(
             key, node_pb2.DesiredState(components=app("2.0")), node_pb2.DesiredState(policy="quiet")
@@ -208,7 +214,7 @@ async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versi
         assert reply.receipt.unconfirmed
 
 
-async def test_historical_conflicts_match_the_list_at_that_time(pair: Pair) -> None:
+async def test_historical_conflicts_match_the_list_at_that_time(pair: ConflictingPair) -> None:
     async def listed(**fields: Any) -> list[conflict_pb2.Conflict]:
         request = conflict_pb2.ListConflictsRequest(**fields)
         return list((await pair.zone.api.list_conflicts(request, as_caller())).conflicts)

@@ -11,9 +11,9 @@ import pytest
 
 from federation.events.clock import ms_to_hlc
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
-from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, Pair, pair_in
+from tests.unit.controller.features.conflicts.conflicting_pair import POLICY, ConflictingPair, run_conflicting_pair
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
@@ -22,9 +22,9 @@ ZONE = POLICY.domain
 
 
 @pytest.fixture
-async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
-    async with federation_in(tmp_path) as federation:
-        yield await pair_in(federation)
+async def pair(tmp_path: Path) -> AsyncIterator[ConflictingPair]:
+    async with run_unlinked_federation(tmp_path) as federation:
+        yield await run_conflicting_pair(federation)
 
 
 async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
@@ -34,7 +34,7 @@ async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
     return updated
 
 
-async def disagree(pair: Pair) -> conflict_pb2.Conflict:
+async def disagree(pair: ConflictingPair) -> conflict_pb2.Conflict:
     """The zone writes, then the root in its place. Returns the recorded conflict."""
     top, zone, stamp = pair.top, pair.zone, ms_to_hlc(time.time_ns() // 1_000_000)
     await top.receive_from(zone)
@@ -49,7 +49,7 @@ async def disagree(pair: Pair) -> conflict_pb2.Conflict:
 
 @pytest.mark.parametrize(("asked", "given"), [(None, LAST_WRITE_WINS), (MASTER_WINS, MASTER_WINS)])
 async def test_new_domain_defaults_to_last_write_wins(
-    pair: Pair, asked: domain_pb2.ConflictStrategy | None, given: domain_pb2.ConflictStrategy
+    pair: ConflictingPair, asked: domain_pb2.ConflictStrategy | None, given: domain_pb2.ConflictStrategy
 ) -> None:
     spec = domain_pb2.DomainSpec(parent=ZONE, conflict_strategy=asked)
     request = domain_pb2.CreateDomainRequest(domain_id="lab", spec=spec)
@@ -57,7 +57,7 @@ async def test_new_domain_defaults_to_last_write_wins(
     assert made.spec.conflict_strategy == made.effective_conflict_strategy == given
 
 
-async def test_update_without_a_strategy_preserves_it(pair: Pair) -> None:
+async def test_update_without_a_strategy_preserves_it(pair: ConflictingPair) -> None:
     changed = await update(pair.zone, "spec", display_name="Zone")
     assert changed.effective_conflict_strategy == LAST_WRITE_WINS
 
@@ -70,7 +70,7 @@ async def test_update_without_a_strategy_preserves_it(pair: Pair) -> None:
     ],
 )
 async def test_conflict_reports_its_win_reason_even_after_resolution(
-    pair: Pair, strategy: domain_pb2.ConflictStrategy, winner: str, why: conflict_pb2.WinReason
+    pair: ConflictingPair, strategy: domain_pb2.ConflictStrategy, winner: str, why: conflict_pb2.WinReason
 ) -> None:
     await update(pair.zone, conflict_strategy=strategy)
     conflict = await disagree(pair)

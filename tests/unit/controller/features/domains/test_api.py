@@ -12,7 +12,7 @@ from federation.writes.domains import full_autonomy
 from souverix.v1 import authority_pb2, data_policy_pb2, domain_pb2, node_pb2
 from tests.support.clock import Clock
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_zone
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
@@ -45,7 +45,9 @@ async def test_domain_id_is_never_reused(root: Controller) -> None:
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/region-a"))
 
     spec = domain_pb2.DomainSpec(parent="global")
-    code, _, _ = await refusal(root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec)))
+    code, _, _ = await expect_rpc_error(
+        root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
+    )
 
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
@@ -53,7 +55,9 @@ async def test_domain_id_is_never_reused(root: Controller) -> None:
 async def test_domain_requires_an_existing_parent(root: Controller) -> None:
     for parent, wanted in (("", grpc.StatusCode.INVALID_ARGUMENT), ("nowhere", grpc.StatusCode.FAILED_PRECONDITION)):
         spec = domain_pb2.DomainSpec(parent=parent)
-        code, _, _ = await refusal(root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="d1", spec=spec)))
+        code, _, _ = await expect_rpc_error(
+            root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="d1", spec=spec))
+        )
         assert code is wanted
 
 
@@ -66,7 +70,7 @@ async def test_validate_only_returns_the_domain_without_writing_it(root: Control
 
     assert reply.domain.spec.tags == ["x"]
     assert reply.domain.parent == "global"
-    code, _, _ = await refusal(root.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/d1")))
+    code, _, _ = await expect_rpc_error(root.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/d1")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -74,7 +78,7 @@ async def test_parent_of_a_domain_cannot_be_changed(root: Controller) -> None:
     await create(root, "a")
     await create(root, "b")
 
-    code, info, _ = await refusal(
+    code, info, _ = await expect_rpc_error(
         root.stub.UpdateDomain(
             domain_pb2.UpdateDomainRequest(
                 domain=domain_pb2.Domain(name="domains/b", spec=domain_pb2.DomainSpec(parent="a"))
@@ -144,7 +148,7 @@ async def test_node_rules_are_inherited_unless_overridden(root: Controller) -> N
 async def test_domain_rules_are_validated(root: Controller, field: str, spec: domain_pb2.DomainSpec) -> None:
     changed = domain_pb2.Domain(name="domains/global", spec=spec)
     request = domain_pb2.UpdateDomainRequest(domain=changed)
-    code, info, _ = await refusal(root.stub.UpdateDomain(request))
+    code, info, _ = await expect_rpc_error(root.stub.UpdateDomain(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
@@ -159,7 +163,7 @@ async def test_only_a_child_can_be_limited(root: Controller) -> None:
     for child in ("a", ""):
         await root.stub.UpdateDomain(limit(child))
     for other in ("typo", "a1"):
-        _, info, _ = await refusal(root.stub.UpdateDomain(limit(other)))
+        _, info, _ = await expect_rpc_error(root.stub.UpdateDomain(limit(other)))
         assert info.metadata["field"] == "spec.child_limits[0].domain"
 
 
@@ -172,7 +176,7 @@ async def test_domain_without_its_own_controller_cannot_restrict_data(root: Cont
         if expected is None:
             assert (await call).domain.spec.restricted_data == spec.restricted_data
         else:
-            code, info, _ = await refusal(call)
+            code, info, _ = await expect_rpc_error(call)
             assert (code, info.metadata["field"]) == (expected, "spec.restricted_data")
 
 
@@ -181,12 +185,12 @@ async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
     await create(root, "b", "a")
     delete_a = domain_pb2.DeleteDomainRequest(name="domains/a")
 
-    code, info, _ = await refusal(root.stub.DeleteDomain(delete_a))
+    code, info, _ = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
     assert (code, info.metadata["child"]) == (grpc.StatusCode.FAILED_PRECONDITION, "b")
 
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/b"))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain="a"))
-    code, _, message = await refusal(root.stub.DeleteDomain(delete_a))
+    code, _, message = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert "nodes" in message
 
@@ -197,7 +201,7 @@ async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
 
 
 async def test_root_cannot_be_deleted(root: Controller) -> None:
-    code, _, _ = await refusal(root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global")))
+    code, _, _ = await expect_rpc_error(root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global")))
 
     assert code is grpc.StatusCode.FAILED_PRECONDITION
 
@@ -239,10 +243,12 @@ async def test_counts_include_the_subtree(root: Controller) -> None:
 
 async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = domain_pb2.DomainSpec(parent="edge-a1")
 
-        code, info, _ = await refusal(zone.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c1", spec=spec)))
+        code, info, _ = await expect_rpc_error(
+            zone.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c1", spec=spec))
+        )
 
         assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
 
@@ -250,7 +256,7 @@ async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
 async def test_remote_domain_is_only_as_fresh_as_the_last_update_from_its_controller(
     tmp_path: Path, clock: Clock
 ) -> None:
-    async with zone_served(tmp_path, full_autonomy()) as (zone, _):
+    async with serve_zone(tmp_path, full_autonomy()) as (zone, _):
         await clock.advance(seconds=1)
         own = (await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/edge-a1"))).domain
         above = (await zone.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/global"))).domain

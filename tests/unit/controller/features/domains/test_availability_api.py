@@ -15,7 +15,7 @@ from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, report, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root, write_report
 
 HOUR_MS = 3_600_000
 #: 2023-11-01, long before the tests write anything.
@@ -26,7 +26,7 @@ AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         await served.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
         yield served
 
@@ -35,7 +35,7 @@ async def went(root: Controller, mode: Any, hour: float, previous: Any = 0) -> N
     """The mode of n1 changes, so many hours after the start of the period."""
     since = timestamp(START_MS + int(hour * HOUR_MS))
     body = connectivity_pb2.LinkState(mode=mode, previous_mode=previous, since=since)
-    await report(root, body, LINK_STATE)
+    await write_report(root, body, LINK_STATE)
 
 
 async def reported(
@@ -102,8 +102,8 @@ async def test_time_before_the_log_starts_is_reported_as_unknown(
 
 async def test_invalid_period_is_rejected(root: Controller) -> None:
     request = availability_pb2.ReportAvailabilityRequest(end_time=timestamp(START_MS))
-    code, info, _ = await refusal(root.stub.ReportAvailability(request).read())
+    code, info, _ = await expect_rpc_error(root.stub.ReportAvailability(request).read())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "start_time")
     request.start_time.CopyFrom(request.end_time)
-    code, _, _ = await refusal(root.stub.ReportAvailability(request).read())
+    code, _, _ = await expect_rpc_error(root.stub.ReportAvailability(request).read())
     assert code is grpc.StatusCode.INVALID_ARGUMENT

@@ -15,8 +15,8 @@ from souverix.cli.commands.federation.domains import with_cluster_members
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
@@ -105,11 +105,11 @@ async def test_a_watch_adds_and_removes_a_domain_with_its_matching_node(fleet: C
 async def test_invalid_filter_is_rejected(root: Controller) -> None:
     for view, text in ((SUMMARY, "colour = red"), (None, "tags:lab")):
         request = domain_pb2.ListDomainsRequest(view=view, node_filter=text)
-        assert (await refusal(root.stub.ListDomains(request)))[1].metadata["field"] == "node_filter"
+        assert (await expect_rpc_error(root.stub.ListDomains(request)))[1].metadata["field"] == "node_filter"
 
 
 async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
         spec = domain_pb2.DomainSpec(parent="global", kind="DOMAIN_KIND_CLUSTER")

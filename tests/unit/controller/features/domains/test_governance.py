@@ -17,16 +17,16 @@ from federation.errors import EtagMismatch, InvalidWrite, WrongState
 from federation.writes.domains import full_autonomy
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 CONTINUOUS, PERIODIC, MANUAL = ({"mode": f"SYNC_MODE_{mode}"} for mode in ("CONTINUOUS", "PERIODIC", "MANUAL"))
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """The root and a zone. They are not started yet."""
-    async with tree_in(tmp_path) as running:
+    async with run_controller_tree(tmp_path) as running:
         running.add("global")
         running.add("zone", "global")
         yield running
@@ -41,7 +41,7 @@ def record_at(place: Controller) -> authority_pb2.AuthorityRecord:
     return place.state.authority.records["zone"]
 
 
-async def test_running_zone_applies_autonomy_and_sync_changes(tree: Tree) -> None:
+async def test_running_zone_applies_autonomy_and_sync_changes(tree: ControllerTree) -> None:
     await tree.start()
     top, zone = tree["global"], tree["zone"]
     assert record_at(zone).autonomy == full_autonomy()
@@ -63,7 +63,7 @@ async def test_running_zone_applies_autonomy_and_sync_changes(tree: Tree) -> Non
     await until(lambda: is_autonomy_restricted(zone.replica), "the cut")
 
 
-async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(tree: Tree) -> None:
+async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(tree: ControllerTree) -> None:
     top, zone = tree["global"], tree["zone"]
     zone.config = dataclasses.replace(zone.config, sync=SyncSection("manual"))
     await top.start()
@@ -85,7 +85,9 @@ async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bund
     assert "the event log takes precedence" in find_config_mismatches(zone.config, zone.state)[0].message
 
 
-async def test_a_setting_that_differs_from_the_log_is_reported(tree: Tree, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_setting_that_differs_from_the_log_is_reported(
+    tree: ControllerTree, caplog: pytest.LogCaptureFixture
+) -> None:
     zone = tree["zone"]
     zone.config = dataclasses.replace(zone.config, sync=SyncSection(batch_size=7))
     await tree.start()
@@ -99,7 +101,7 @@ async def test_a_setting_that_differs_from_the_log_is_reported(tree: Tree, caplo
     await until(lambda: not find_config_mismatches(zone.config, zone.state), "the log to match the setting")
 
 
-async def test_change_that_cannot_take_effect_is_rejected(tree: Tree) -> None:
+async def test_change_that_cannot_take_effect_is_rejected(tree: ControllerTree) -> None:
     controller = tree["global"]
     await controller.start()
     await until(lambda: "zone" in controller.state.authority.records, "the declaration")

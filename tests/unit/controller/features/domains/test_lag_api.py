@@ -14,14 +14,14 @@ from federation.writes.domains import full_autonomy
 from souverix.v1 import domain_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_zone
 
 CONTROLLER = "global-control"
 
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with zone_served(tmp_path, full_autonomy()) as (served, _):
+    async with serve_zone(tmp_path, full_autonomy()) as (served, _):
         yield served
 
 
@@ -80,5 +80,5 @@ async def test_invalid_requests_are_rejected(zone: Controller) -> None:
         (domain_pb2.GetDomainLagRequest(domain="nowhere"), grpc.StatusCode.NOT_FOUND),
         (domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=-1), grpc.StatusCode.INVALID_ARGUMENT),
     ):
-        code, _, _ = await refusal(zone.stub.GetDomainLag(request))
+        code, _, _ = await expect_rpc_error(zone.stub.GetDomainLag(request))
         assert code is expected

@@ -17,7 +17,7 @@ from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import full_autonomy
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, zone_served
+from tests.unit.controller.single_controllers import replicate_log, serve_zone
 from tools.lab.waiting import until
 
 PARENT = "global-control"
@@ -25,9 +25,9 @@ PARENT = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with zone_served(tmp_path, full_autonomy()) as (served, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (served, root):
         assert root.name == PARENT
-        await hand_over(root, served)
+        await replicate_log(root, served)
         yield served
 
 

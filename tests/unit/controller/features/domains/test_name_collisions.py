@@ -36,9 +36,17 @@ from souverix.v1 import (
 )
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, bind_alice, create_node, record, start_enforcing
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    bind_alice,
+    create_node,
+    start_with_rbac,
+    write_record,
+)
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 #: It sorts before `OURS`, so it is what a look-up without a domain finds first.
@@ -48,18 +56,18 @@ LEAVING = "exempting a node from the enforced policy"
 BOB: Any = {**ALICE, "metadata": (("souverix-principal", "user:bob"),)}
 
 
-async def arrived(place: Controller, key: Key) -> None:
+async def wait_for_key(place: Controller, key: Key) -> None:
     await until(lambda: place.replica.state.winner(key), f"{key} at {place.domain}")
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """Both zones have a node gw-1. That of `OURS` has the tag "pci", and has lost its id."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
-        await start_enforcing(tree)
+        await start_with_rbac(tree)
         await create_node(other, OTHER, "gw-1")
-        await arrived(top, Key(OTHER, GATEWAY, PLACEMENT))
+        await wait_for_key(top, Key(OTHER, GATEWAY, PLACEMENT))
         await bind_alice(ours)
         spec: Any = {"tags": ["pci"]}
         await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
@@ -67,7 +75,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def hand_to_root(tree: Tree) -> None:
+async def hand_to_root(tree: ControllerTree) -> None:
     """Makes the root the master-of-record of `OURS`, so that the zone forwards its writes."""
     top, table = tree["global"], tree[OURS].replica.state.authority
     transfer = domain_pb2.TransferAuthorityRequest(domain=OURS, to_controller=top.name, force=True, reason="x")
@@ -87,15 +95,15 @@ async def enforce(top: Controller, domain: str) -> None:
     await top.stub.CreatePolicy(request, **ADMIN)
 
 
-async def test_edge_of_the_losing_node_does_not_attach_to_the_id_owner(tree: Tree) -> None:
+async def test_edge_of_the_losing_node_does_not_attach_to_the_id_owner(tree: ControllerTree) -> None:
     top, ours = tree["global"], tree[OURS]
     isolated = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
-    await record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
+    await write_record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
     await create_node(ours, OURS, "own")
     spec: Any = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "gw-1"}
     request = graph_pb2.CreateRelationshipRequest(domain=OURS, relationship_id="r", spec=spec)
     name = (await ours.stub.CreateRelationship(request, **ALICE)).relationship.name
-    await arrived(top, Key(OURS, "relationships/r", RELATIONSHIP))
+    await wait_for_key(top, Key(OURS, "relationships/r", RELATIONSHIP))
 
     shown = await top.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=name), **ALICE)
     assert shown.relationship.health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
@@ -105,7 +113,7 @@ async def test_edge_of_the_losing_node_does_not_attach_to_the_id_owner(tree: Tre
     assert "nodes/own" in str(await ours.stub.GetImpact(impact, **ALICE))
 
 
-async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: Tree) -> None:
+async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: ControllerTree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
@@ -113,7 +121,7 @@ async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: Tr
     assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_TRIGGER))
 
 
-async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: Tree) -> None:
+async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: ControllerTree) -> None:
     await hand_to_root(tree)
     item = node_pb2.UpdateNodeRequest(
         node={"name": GATEWAY, "spec": {"display_name": "x"}}, update_mask={"paths": ["spec.display_name"]}
@@ -123,7 +131,7 @@ async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: T
     assert (result.status.message, result.receipt.domain) == ("", OURS)
 
 
-async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Tree) -> None:
+async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: ControllerTree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     for domain, parent in (("strict", OURS), ("inner", "strict"), ("free", OURS)):
@@ -133,14 +141,14 @@ async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Tree)
     await enforce(ours, "strict")
     for domain in ("inner", "free"):
         await bind(ours, domain, options_pb2.ROLE_OPERATOR, "user:bob")
-        await arrived(top, Key(domain, "bindings/b", ROLE_BINDING))
+        await wait_for_key(top, Key(domain, "bindings/b", ROLE_BINDING))
 
     move = node_pb2.MoveNodeRequest(name=GATEWAY, domain="free")
-    _, _, message = await refusal(ours.stub.MoveNode(move, **BOB))
+    _, _, message = await expect_rpc_error(ours.stub.MoveNode(move, **BOB))
     assert LEAVING in message
 
 
-async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(tree: Tree) -> None:
+async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(tree: ControllerTree) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     spec = policy_pb2.PolicySpec(components=app("mine"), enforced=True)
@@ -153,7 +161,9 @@ async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy
     assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
-async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node_references(tree: Tree) -> None:
+async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node_references(
+    tree: ControllerTree,
+) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     naming = node_pb2.UpdateNodeRequest(
@@ -163,26 +173,26 @@ async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node
     await tree["global"].replica.nodes.catch_up()
     spec = policy_pb2.PolicySpec(components=app("mine"))
     request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="pin", spec=spec)
-    _, _, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    _, _, message = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
     assert LEAVING in message
 
 
-async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: Tree) -> None:
+async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: ControllerTree) -> None:
     top = tree["global"]
     await bind(tree[OTHER], OTHER, options_pb2.ROLE_DOMAIN_ADMIN, "user:alice")
     request = policy_pb2.CreatePolicyRequest(
         domain=OTHER, policy_id="canary", spec={"version": "v"}, request_id="nightly"
     )
     await tree[OTHER].stub.CreatePolicy(request, **ALICE)
-    await arrived(top, Key(OTHER, "policies/canary", POLICY))
+    await wait_for_key(top, Key(OTHER, "policies/canary", POLICY))
     request.domain, request.policy_id = OURS, "own"
     await hand_to_root(tree)
-    _, info, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    _, info, message = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
     assert info.reason == "REQUEST_ID_REUSED"
     assert "canary" not in f"{info} {message}"
 
 
-async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: Tree) -> None:
+async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: ControllerTree) -> None:
     """An id follows from principal and request id, and each zone can have somebody of that name."""
     top, other, ours = tree.places.values()
     await create_node(other, OTHER, "canary")
@@ -193,7 +203,7 @@ async def test_command_leaks_nothing_about_another_zones_command_with_the_same_i
             targets={"nodes": [node]}, action={"ping": {"payload": node}}, request_id="nightly"
         )
         name = (await place.stub.IssueCommand(request, **ALICE)).command.name
-        await arrived(top, Key(place.domain, name, COMMAND))
+        await wait_for_key(top, Key(place.domain, name, COMMAND))
     revocation = access_pb2.DeleteRoleBindingRequest(name=f"domains/{OTHER}/bindings/b")
     await top.stub.DeleteRoleBinding(revocation, **ADMIN)
     await until(lambda: not exists(top.replica.state, OTHER, "bindings/b"), "the revocation")

@@ -19,13 +19,13 @@ from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.support.builders.components import app, running_app
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 

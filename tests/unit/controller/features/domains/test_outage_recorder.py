@@ -19,7 +19,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import report, root_served
+from tests.unit.controller.single_controllers import serve_root, write_report
 
 KEY = outage_key(ROOT, "global-control")
 HOUR_MS = 3_600_000
@@ -27,7 +27,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 
@@ -59,7 +59,7 @@ async def test_node_availability_is_unknown_during_controller_outages(root: Cont
     live = connectivity_pb2.LinkState(
         mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE, since=timestamp(wall_clock_ms() - 10 * HOUR_MS)
     )
-    await report(root, live, LINK_STATE)
+    await write_report(root, live, LINK_STATE)
     for hours in (3, 1):
         end_ms = wall_clock_ms() - hours * HOUR_MS
         outage = facts_pb2.ControllerOutage(start_time=timestamp(end_ms - HOUR_MS // 2), end_time=timestamp(end_ms))

@@ -21,10 +21,10 @@ from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2
-from tests.support.builders.certificates import CertificateTree, authority_below
-from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
-from tests.unit.controller.linked_federation import Tree, tree_in
-from tests.unit.controller.neighbours import neighbours_in
+from tests.support.builders.certificates import CertificateTree, create_child_ca
+from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, build_controller_config
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
+from tests.unit.controller.neighbours import run_neighbours
 from tools.lab.waiting import until
 
 KEY, OTHER_KEY = Ed25519Signer.generate(), Ed25519Signer.generate()
@@ -32,9 +32,9 @@ ALICE = as_caller()
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """A plaintext root with the regions a and b."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global")):
             tree.add(domain, parent)
         await tree.start()
@@ -50,7 +50,7 @@ def pki(tmp_path: Path) -> CertificateTree:
 async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller]:
     """A root with TLS, whose CA is offline."""
     root_key, tls = (Ed25519Signer.generate(), TlsSection(str(pki.controller("global").certificate.parent)))
-    config = config_of(
+    config = build_controller_config(
         "global-control", "global", tmp_path / "root", root_key.public_key, tls=tls, access=AccessSection("off")
     )
     async with Controller(config, Ed25519Signer.generate(), [domains.install], scripted=ScriptedLinks()) as root:
@@ -132,7 +132,7 @@ async def test_a_registered_child_cannot_be_taken_over(root: Controller, pki: Ce
     await root.declare("rack")
     attempts: list[tuple[dict[str, Any], str]] = [
         ({"public_key": OTHER_KEY.public_key}, "different public key"),
-        ({"ca": authority_below(pki.authorities["global"], "zone", pki.made_at)}, "different CA"),
+        ({"ca": create_child_ca(pki.authorities["global"], "zone", pki.made_at)}, "different CA"),
         ({"level": "AUTHORITY_LEVEL_REGIONAL"}, "with level local"),
         ({"controller": "intruder"}, "zone has already been used"),
         ({"spec": {"parent": "other"}}, "zone has already been used"),
@@ -165,7 +165,7 @@ async def test_invalid_requests_create_nothing(root: Controller, pki: Certificat
         ({"ca_certificate": to_der(pki.controller("zone").read().leaf)}, "not a CA certificate"),
         ({"ca": pki.authorities["other"]}, "not a CA certificate of zone"),
         ({"ca": foreign.authorities["zone"]}, "active CA of global"),
-        ({"ca": authority_below(pki.authorities["other"], "zone", pki.made_at)}, "active CA of global"),
+        ({"ca": create_child_ca(pki.authorities["other"], "zone", pki.made_at)}, "active CA of global"),
     ]
     for fields, message in attempts:
         with pytest.raises(InvalidWrite, match=message):
@@ -176,7 +176,7 @@ async def test_invalid_requests_create_nothing(root: Controller, pki: Certificat
 
 
 async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(root: Controller, pki: CertificateTree) -> None:
-    old, new = (pki.authorities["zone"], authority_below(pki.authorities["global"], "zone", pki.made_at))
+    old, new = (pki.authorities["zone"], create_child_ca(pki.authorities["global"], "zone", pki.made_at))
     await register(root)
     await register(root, ca=old)
     assert published_cas(root.state, "zone") == [old.certificate]
@@ -186,14 +186,14 @@ async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(root: Cont
 
 
 async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(root: Controller, pki: CertificateTree) -> None:
-    new = authority_below(pki.root, "global", pki.made_at)
+    new = create_child_ca(pki.root, "global", pki.made_at)
     await replace_ca(root, "global", pki.authorities["global"], new)
     with pytest.raises(InvalidWrite, match="active CA of global"):
         await register(root, ca=pki.authorities["zone"])
-    assert (await register(root, ca=authority_below(new, "zone", pki.made_at))).receipt.positions
+    assert (await register(root, ca=create_child_ca(new, "zone", pki.made_at))).receipt.positions
 
 
-async def test_retry_does_not_undo_a_key_change(tree: Tree) -> None:
+async def test_retry_does_not_undo_a_key_change(tree: ControllerTree) -> None:
     root, child = tree["global"], tree["a"]
     prepared = await child.api.prepare_signing_key(signing_key_pb2.PrepareSigningKeyRequest(), ALICE)
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=child.name, public_key=prepared.public_key)
@@ -203,7 +203,7 @@ async def test_retry_does_not_undo_a_key_change(tree: Tree) -> None:
         assert not (await register(root, "a", public_key=key)).receipt.positions
 
 
-async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: Tree) -> None:
+async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: ControllerTree) -> None:
     root = tree["global"]
     await register(root)
     await register(root, public_key=OTHER_KEY.public_key, replace=True, reason="stolen")
@@ -217,7 +217,7 @@ async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: Tree) -> N
         await register(root, public_key=OTHER_KEY.public_key)
 
 
-async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(tree: Tree) -> None:
+async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(tree: ControllerTree) -> None:
     root = tree["global"]
     assert (await register(root, spec={"parent": "a"})).receipt.controller == "a-control"
     assert not (await register(root, spec={"parent": "a"})).receipt.positions
@@ -227,7 +227,7 @@ async def test_the_root_forwards_to_the_parent_unless_the_id_is_taken_elsewhere(
 
 
 async def test_the_default_parent_survives_forwarding(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         region = tree.add("region", "global", master="global-control")
         await tree.start()
@@ -236,7 +236,7 @@ async def test_the_default_parent_survives_forwarding(tmp_path: Path) -> None:
 
 
 async def test_only_a_domain_admin_of_the_parent_may_register(tmp_path: Path) -> None:
-    async with neighbours_in(tmp_path) as fleet:
+    async with run_neighbours(tmp_path) as fleet:
         for role_in_zone_a, parent, status in (
             ("operator", "zone-a", "PERMISSION_DENIED"),
             ("admin", "zone-b", "PERMISSION_DENIED"),

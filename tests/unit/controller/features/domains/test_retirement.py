@@ -42,12 +42,12 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.support.builders.components import app
-from tests.unit.controller.features.metrics.gauged import gauging
+from tests.unit.controller.features.metrics.gauged import record_gauges
 from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tests.unit.controller.neighbours import METHODS
-from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 ALICE = as_caller()
@@ -55,9 +55,9 @@ CURRENT = (("souverix-read", "current"),)
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """global ── region ── zone, with a node and a policy in the zone."""
-    async with tree_in(tmp_path) as running:
+    async with run_controller_tree(tmp_path) as running:
         running.add("global")
         running.add("region", "global")
         zone = running.add("zone", "region")
@@ -72,7 +72,7 @@ async def retire(place: Controller, domain: str, **fields: Any) -> Any:
     return await place.api.retire_domain(request, ALICE)
 
 
-async def close_zone(tree: Tree) -> None:
+async def close_zone(tree: ControllerTree) -> None:
     """Switches the zone off, and waits until the root knows that."""
     await tree["zone"].stop()
     await shows(tree["global"], "CONTROLLER_DISCONNECTED")
@@ -103,7 +103,7 @@ async def nodes(place: Controller, **fields: Any) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree: Tree) -> None:
+async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree: ControllerTree) -> None:
     top, region = tree["global"], tree["region"]
     await close_zone(tree)
     ping = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
@@ -162,7 +162,7 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
 
 
 async def test_metrics_availability_and_console_exclude_a_retired_zone(
-    tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tree: ControllerTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top = tree["global"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
@@ -172,7 +172,7 @@ async def test_metrics_availability_and_console_exclude_a_retired_zone(
         domain="global", include_subtree=True, start_time=timestamp(wall_clock_ms() - 60_000)
     )
     context = Context(server=top.address, principal="user:alice")
-    async with gauging(top, tmp_path) as telemetry, AsyncClient(context) as client:
+    async with record_gauges(top, tmp_path) as telemetry, AsyncClient(context) as client:
         modes, console = telemetry.gauges[catalogue.NODE_MODES.name], Console(client, Renderer())
 
         async def counted() -> list[bool]:
@@ -194,7 +194,7 @@ async def test_metrics_availability_and_console_exclude_a_retired_zone(
         assert await counted() == [False] * 4
 
 
-async def test_known_retired_ids_are_rejected_with_a_remedy(tree: Tree) -> None:
+async def test_known_retired_ids_are_rejected_with_a_remedy(tree: ControllerTree) -> None:
     top = tree["global"]
     await retire(top, "zone", force=True)
     controller = {"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone"}
@@ -217,7 +217,7 @@ async def test_known_retired_ids_are_rejected_with_a_remedy(tree: Tree) -> None:
         assert step in ApiError.of(refused.value, method, top.address).next_step, request
 
 
-async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
+async def test_rollouts_do_not_wait_for_a_retired_zone(tree: ControllerTree) -> None:
     top = tree["global"]
     await close_zone(tree)
     spec = policy_pb2.PolicySpec(components=app("2.0"), strategy={"max_unavailable": 1})
@@ -236,7 +236,7 @@ async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     assert [each.domain for each in explained.domains] == ["global", "region"]
 
 
-async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(tree: Tree) -> None:
+async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(tree: ControllerTree) -> None:
     region, zone = tree["region"], tree["zone"]
     await close_zone(tree)
     await retire(region, "zone")
@@ -253,7 +253,7 @@ async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(
         get_bundle_peer(region.config, region.state, zone.name)
 
 
-async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: Tree) -> None:
+async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: ControllerTree) -> None:
     top, region = tree["global"], tree["region"]
     with pytest.raises(WrongState, match="has subdomains: zone"):
         await retire(top, "region", force=True)
@@ -279,7 +279,7 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
     assert id_conflict_reason(top.state, "other", "zone-control", "global")
 
 
-async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Tree) -> None:
+async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: ControllerTree) -> None:
     region, deletion = tree["region"], domain_pb2.DeleteDomainRequest(name="domains/zone")
     await region.api.delete_node(node_pb2.DeleteNodeRequest(name="nodes/n1"), ALICE)
     with pytest.raises(WrongState, match="zone-control is connected"):
@@ -299,7 +299,7 @@ async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Tree)
 
 
 async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(tmp_path: Path) -> None:
-    async with cut_off_zone(tmp_path) as zone:
+    async with run_partitioned_zone(tmp_path) as zone:
         top, versions = zone.top, [policy_pb2.PolicySpec(version=each) for each in "12"]
         await zone.lose(Key(ZONE, "policies/p", POLICY), *versions)
         await top.receive_from(zone.here)
@@ -318,7 +318,7 @@ async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_ro
 
 
 async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: Path) -> None:
-    async with root_served(tmp_path) as root:
+    async with serve_root(tmp_path) as root:
         await root.declare("cluster")
         await root.create_node("n1", "cluster")
         with pytest.raises(WrongState, match="cluster still has nodes"):
@@ -327,7 +327,7 @@ async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: P
         assert await nodes(root) == []
 
 
-async def test_no_rpc_crashes_on_a_retired_domain(tree: Tree) -> None:
+async def test_no_rpc_crashes_on_a_retired_domain(tree: ControllerTree) -> None:
     top = tree["global"]
     await close_zone(tree)
     before = timestamp(wall_clock_ms())

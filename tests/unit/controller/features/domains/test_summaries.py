@@ -17,7 +17,7 @@ from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
@@ -179,7 +179,7 @@ async def test_historical_domain_matches_its_state_at_that_time(root: Controller
     domain = (await root.stub.GetDomain(ask)).domain
     listed = await root.stub.ListDomains(domain_pb2.ListDomainsRequest(as_of_time=then))
     ask.name = "domains/late"
-    code, _, _ = await refusal(root.stub.GetDomain(ask))
+    code, _, _ = await expect_rpc_error(root.stub.GetDomain(ask))
 
     assert domain.spec.display_name == ""
     assert domain.authority.record.master_of_record == "global-control"

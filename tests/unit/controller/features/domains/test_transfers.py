@@ -8,13 +8,13 @@ import pytest
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
@@ -26,7 +26,7 @@ class Tree:
 
 
 @pytest.fixture
-async def tree(federation: Federation) -> Tree:
+async def tree(federation: UnlinkedFederation) -> Tree:
     top = await federation.start_root()
     region = await federation.start_below(
         top, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)

@@ -26,12 +26,12 @@ from souverix.trust.keys import new_tls_key
 from souverix.v1 import endorsement_pb2, enrollment_pb2, supply_chain_pb2, tpm_pb2
 from souverix.v1.node_pb2 import NodeSpec
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
+from tests.unit.controller.features.moves.moving_zone import call_rpc, move_zone, rpc_error_text, wait_until_in_sync
 from tests.unit.controller.features.rotation import rotating
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.single_controllers import root_served
-from tests.unit.tpm.certificate_shapes import CA, EK, Certified, filler, unsorted_name
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.single_controllers import serve_root
+from tests.unit.tpm.certificate_shapes import CA, EK, CertifiedKey, padding_extension, unsorted_name
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
@@ -46,7 +46,7 @@ async def run(at: Controller, line: str, user: str = "admin", *, fails: bool = F
     return " ".join(f"{ran.out} {ran.err}".split())
 
 
-def importing(at: Controller, domain: str, *lines: str, header: str = "node,fingerprint") -> str:
+def import_command(at: Controller, domain: str, *lines: str, header: str = "node,fingerprint") -> str:
     """Writes a file as a spreadsheet does, and returns the command that imports it."""
     path = at.directory / "keys.csv"
     path.write_bytes("\r\n".join((header, *lines, "")).encode("utf-8-sig"))
@@ -56,7 +56,7 @@ def importing(at: Controller, domain: str, *lines: str, header: str = "node,fing
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller with the domains north and south. Alice is the admin of north."""
-    async with root_served(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as root:
+    async with serve_root(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as root:
         for domain in ("north", "south"):
             await run(root, f"create domain {domain} --parent global")
         await run(root, "create role-binding north --role domain-admin --member user:alice")
@@ -69,7 +69,7 @@ async def test_manufacturer_file_can_be_imported_unmodified(root: Controller) ->
     padded = base64.b64encode(Manufacturer().certify(second) + b"\xff" * 9).decode()
     lines = [f'SN-A;"{pem}";;7;red;till, eu', "", f"SN-B;{padded};south;;;"]
     lines += [f"n{n};{key(n).upper()};;;;" for n in range(MAX_BATCH_ENTRIES)]
-    command = importing(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
+    command = import_command(root, "north", *lines, header="Serial No;EK;Domain;label.rack;Colour;Tags")
     assert "--node-column" in await run(root, command, fails=True)
     command += " --node-column 'Serial No' --key-column ek"
     assert "202 endorsement keys would be imported" in await run(root, f"{command} --dry-run")
@@ -87,7 +87,7 @@ async def test_manufacturer_file_can_be_imported_unmodified(root: Controller) ->
 async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Controller) -> None:
     await run(root, "create node old --domain north")
     await run(root, "create node theirs --domain south")
-    await run(root, importing(root, "south", f"boxed,{key(0)}"))
+    await run(root, import_command(root, "south", f"boxed,{key(0)}"))
     problems = {
         f"b,{key(1)}": "the key already appears on line 2",
         f"a,{key(2)}": "node a already appears on line 2",
@@ -100,12 +100,12 @@ async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Contr
         f"e,{key(0)}": "the key is already registered in another domain",
         'f,"open': "invalid CSV",
     }
-    said = await run(root, importing(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
+    said = await run(root, import_command(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
     for number, problem in enumerate(problems.values(), 3):
         assert f"line {number}: {problem}" in said
-    taking = importing(root, "north", f"theirs,{key(5)}") + " --replace"
+    taking = import_command(root, "north", f"theirs,{key(5)}") + " --replace"
     assert "is already in use" in await run(root, taking, "alice", fails=True)
-    both = importing(root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain")
+    both = import_command(root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain")
     assert "line 3, for domain south" in await run(root, both, "alice", fails=True)
     assert "no endorsement keys" in await run(root, "get endorsement-keys", "alice")
 
@@ -118,7 +118,7 @@ async def test_node_name_maps_to_one_key(root: Controller) -> None:
     calls = (root.api.import_endorsement_keys(each, as_caller("user:admin")) for each in requests)
     await asyncio.gather(*calls, return_exceptions=True)
     assert sum(bool(hardware.find_listing(root.state, "global", key(n))) for n in range(2)) == 1
-    command = importing(root, "north", f"a,{key(2)}")
+    command = import_command(root, "north", f"a,{key(2)}")
     assert "registered with a different key" in await run(root, command, fails=True)
     await run(root, f"{command} --replace", "alice")
     said = await run(root, "get endorsement-keys --node a")
@@ -126,7 +126,7 @@ async def test_node_name_maps_to_one_key(root: Controller) -> None:
 
 
 async def test_twin_reflects_the_current_and_historical_list(root: Controller) -> None:
-    await run(root, importing(root, "north", f"boxed,{key(1)}"))
+    await run(root, import_command(root, "north", f"boxed,{key(1)}"))
     await run(root, "create node boxed --domain north")
     await root.write(
         Key("north", "nodes/boxed", TPM_BINDING),
@@ -144,7 +144,7 @@ async def test_twin_reflects_the_current_and_historical_list(root: Controller) -
         return "boxed" in await run(root, "get nodes --filter 'keys = UNPROVED_TPM'")
 
     await until(is_found, "the node's row")
-    past = await call(root, "GetNode", "user:admin", name="nodes/boxed", as_of_time=timestamp(then_ms))
+    past = await call_rpc(root, "GetNode", "user:admin", name="nodes/boxed", as_of_time=timestamp(then_ms))
     assert past.node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_HARDWARE
 
 
@@ -171,55 +171,55 @@ async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(root: Contro
 
 async def test_bundle_as_large_as_infineons_is_accepted(root: Controller, tmp_path: Path) -> None:
     """Infineon has 92 CAs, and its RSA certificates take 2 kB as PEM (loicsikidi/tpm-ca-certificates, 366e970)."""
-    root_ca = Certified("root")
-    cas = [Certified(f"CA {number}", root_ca, [*CA, filler(1400)]) for number in range(91)]
+    root_ca = CertifiedKey("root")
+    cas = [CertifiedKey(f"CA {number}", root_ca, [*CA, padding_extension(1400)]) for number in range(91)]
     assert len(cas[0].pem) > 2000
     for verb, bundle in (("create", cas[:-1]), ("set", cas)):
         (tmp_path / "cas.pem").write_text("# A comment\n".join(ca.pem for ca in (root_ca, *bundle)))
         await run(root, f"{verb} tpm-manufacturer global/large --certificates {tmp_path}/cas.pem")
-    leaf = Certified("tpm", cas[-1], EK)
+    leaf = CertifiedKey("tpm", cas[-1], EK)
     verdict = hardware.verify_manufacturer(root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms())
     assert verdict.id == "large"
 
 
 async def test_rejection_reason_comes_from_the_issuing_manufacturer(root: Controller, tmp_path: Path) -> None:
-    cas = {name: Certified(unsorted_name(name)) for name in ("first", "second", "third")}
+    cas = {name: CertifiedKey(unsorted_name(name)) for name in ("first", "second", "third")}
     for name, ca in cas.items():
         (tmp_path / "ca.pem").write_text(ca.pem)
         await run(root, f"create tpm-manufacturer global/{name} --certificates {tmp_path}/ca.pem")
-    leaf = Certified("tpm", cas["second"], EK, years=(2000, 2010))
+    leaf = CertifiedKey("tpm", cas["second"], EK, years=(2000, 2010))
     verdict = hardware.verify_manufacturer(root.state, "north", leaf.der, (), leaf.public_key, wall_clock_ms())
     assert verdict == hardware.ManufacturerVerdict(error="the certificate expired at 2010-01-01T00:00:00Z")
 
 
 async def test_certificate_that_is_not_strict_der_can_be_registered(root: Controller) -> None:
     """Nuvoton's chips name their issuer with an unsorted set (keylime issue 944)."""
-    leaf = Certified("tpm", Certified(unsorted_name("Root 2111")), EK)
-    await run(root, importing(root, "north", f"n1,{base64.b64encode(leaf.der).decode()}"))
+    leaf = CertifiedKey("tpm", CertifiedKey(unsorted_name("Root 2111")), EK)
+    await run(root, import_command(root, "north", f"n1,{base64.b64encode(leaf.der).decode()}"))
     assert hardware.find_listing(root.state, "global", fingerprint(leaf.public_key))
 
 
 async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
         top = tree["global"]
         for domain in ("zone", "b"):
-            await in_sync(top, domain)
+            await wait_until_in_sync(top, domain)
         listing: dict[str, Any] = {"entries": [{"node": "n1", "fingerprint": key(1)}], "durable_at": "global"}
-        await call(top, "ImportEndorsementKeys", domain="zone", **listing)
-        assert "registered in zone" in await refusal(top, "ImportEndorsementKeys", domain="b", **listing)
+        await call_rpc(top, "ImportEndorsementKeys", domain="zone", **listing)
+        assert "registered in zone" in await rpc_error_text(top, "ImportEndorsementKeys", domain="b", **listing)
         assert hardware.find_listing(top.state, "global", key(1)) is None
 
-        zone = await moved(tree)
+        zone = await move_zone(tree)
 
         await until(lambda: hardware.find_listing(zone.state, "zone-b", key(1)), "the entry")
         assert [each.domain for each in hardware.iter_listings(top.state, key(1))] == ["zone-b"]
 
 
 async def test_join_command_points_to_the_zone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with rotating.tree_in(tmp_path, monkeypatch) as tree:
+    async with rotating.run_rotation_tree(tmp_path, monkeypatch) as tree:
         request = enrollment_pb2.CreateJoinTokenRequest(
             domain=rotating.ZONE, spec={"kind": "ENROLLMENT_KIND_NODE"}, validate_only=True
         )

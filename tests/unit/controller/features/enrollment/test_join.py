@@ -29,44 +29,51 @@ from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.enrolling import (
+    DOMAIN,
+    RELAY,
+    EnrollmentHarness,
+    create_enrollment_files,
+    serve_enrollment,
+    store_credentials,
+)
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
-    async with enrolling(laid_out(tmp_path / "federation")) as running:
+async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as running:
         yield running
 
 
-async def refused(call: Any) -> tuple[grpc.StatusCode, str]:
-    code, info, _ = await refusal(call)
+async def error_code_and_reason(call: Any) -> tuple[grpc.StatusCode, str]:
+    code, info, _ = await expect_rpc_error(call)
     return code, info.reason
 
 
-async def test_token_is_valid_for_one_certificate(zone: Enrolling, tmp_path: Path) -> None:
+async def test_token_is_valid_for_one_certificate(zone: EnrollmentHarness, tmp_path: Path) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
     assert isinstance(issued, IssuedChain)
     assert str(certificate_identity(issued.certificates[0])).endswith("/global/node/edge-7")
-    directory = kept(tmp_path / "edge-7", key, issued)
+    directory = store_credentials(tmp_path / "edge-7", key, issued)
     TrustFiles.in_directory(directory).read().verify(utc_now())
 
     again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
     assert isinstance(again, IssuedChain)
     assert again.certificates == issued.certificates
-    code = await refused(zone.enroll(token, "edge-7", new_tls_key()))
+    code = await error_code_and_reason(zone.enroll(token, "edge-7", new_tls_key()))
     assert code == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_USED")
     (record,) = zone.audited("certificate.enrolled")
     assert record.details["fingerprint"] == fingerprint(issued.certificates[0])
     assert record.principal == f"token:{token.split('.')[1]}"
 
 
-async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(zone: Enrolling) -> None:
+async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(zone: EnrollmentHarness) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), IssuedChain)
     now = utc_now()
@@ -82,7 +89,7 @@ async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(zone:
     check_time(again.certificates[0], now)
 
 
-async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: Enrolling) -> None:
+async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: EnrollmentHarness) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     domain, token_id, secret = token.split(".")
     good = new_csr(key)
@@ -98,31 +105,31 @@ async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: E
     }
     for reason, (shown, node, request) in attempts.items():
         call = zone.join.Enroll(join_pb2.EnrollRequest(token=shown, node=node, request=request))
-        _, info, text = await refusal(call)
+        _, info, text = await expect_rpc_error(call)
         assert info.reason == reason, text
         assert secret not in text
     await until(lambda: set(attempts) <= set(zone.refused()), "every refusal in the audit log")
     assert (await zone.enroll(token, "edge-7", key)).HasField("issued")
 
 
-async def test_expired_or_revoked_token_is_rejected(zone: Enrolling) -> None:
+async def test_expired_or_revoked_token_is_rejected(zone: EnrollmentHarness) -> None:
     soon = enrollment_pb2.JoinTokenSpec().expire_time
     soon.FromDatetime(utc_now() + timedelta(seconds=0.3))
     short = await zone.token(expire_time=soon)
     await Clock.running().advance(seconds=0.4)
-    reason = await refused(zone.enroll(short, "edge-7", new_tls_key()))
+    reason = await error_code_and_reason(zone.enroll(short, "edge-7", new_tls_key()))
     assert reason == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_EXPIRED")
     back = await zone.token()
     name = f"domains/{DOMAIN}/join-tokens/{back.split('.')[1]}"
     reply = await zone.stub.RevokeJoinToken(enrollment_pb2.RevokeJoinTokenRequest(name=name))
     assert reply.token.state == enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
-    reason = await refused(zone.enroll(back, "edge-7", new_tls_key()))
+    reason = await error_code_and_reason(zone.enroll(back, "edge-7", new_tls_key()))
     assert reason == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_REVOKED")
     listed = await zone.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest(states=["JOIN_TOKEN_STATE_OPEN"]))
     assert not listed.tokens
 
 
-async def test_only_one_concurrent_use_of_a_token_succeeds(zone: Enrolling) -> None:
+async def test_only_one_concurrent_use_of_a_token_succeeds(zone: EnrollmentHarness) -> None:
     token = await zone.token()
     outcomes = await asyncio.gather(
         *(zone.enroll(token, f"edge-{n}", new_tls_key()) for n in range(8)), return_exceptions=True
@@ -133,28 +140,28 @@ async def test_only_one_concurrent_use_of_a_token_succeeds(zone: Enrolling) -> N
 
 
 async def test_token_usage_survives_failover(tmp_path: Path) -> None:
-    federation, key = laid_out(tmp_path / "federation"), new_tls_key()
-    async with enrolling(federation) as first:
+    federation, key = create_enrollment_files(tmp_path / "federation"), new_tls_key()
+    async with serve_enrollment(federation) as first:
         used, left = await first.token(), await first.token()
         issued = await first.enroll(used, "edge-7", key)
-    async with enrolling(federation) as second:
+    async with serve_enrollment(federation) as second:
         assert await second.enroll(used, "edge-7", key) == issued
-        reason = await refused(second.enroll(used, "edge-8", new_tls_key()))
+        reason = await error_code_and_reason(second.enroll(used, "edge-8", new_tls_key()))
         assert reason == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_USED")
         assert (await second.enroll(left, "edge-8", new_tls_key())).HasField("issued")
 
 
-async def test_unbound_token_cannot_claim_an_existing_node(zone: Enrolling) -> None:
+async def test_unbound_token_cannot_claim_an_existing_node(zone: EnrollmentHarness) -> None:
     first = await zone.token()
     assert (await zone.enroll(first, "edge-7", new_tls_key())).HasField("issued")
     second = await zone.token()
-    reason = await refused(zone.enroll(second, "edge-7", new_tls_key()))
+    reason = await error_code_and_reason(zone.enroll(second, "edge-7", new_tls_key()))
     assert reason == (grpc.StatusCode.PERMISSION_DENIED, "ENROLLMENT_NAME_TAKEN")
     bound = await zone.token(node="edge-7")
     assert (await zone.enroll(bound, "edge-7", new_tls_key())).HasField("issued")
 
 
-async def test_pending_enrollment_waits_for_user_approval(zone: Enrolling) -> None:
+async def test_pending_enrollment_waits_for_user_approval(zone: EnrollmentHarness) -> None:
     token, key = await zone.token(kind=RELAY, needs_approval=True), new_tls_key()
     assert isinstance(await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval)
     assert isinstance(await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval)
@@ -170,30 +177,30 @@ async def test_pending_enrollment_waits_for_user_approval(zone: Enrolling) -> No
     issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
     assert isinstance(issued, IssuedChain)
     assert certificate_identity(issued.certificates[0]).kind is Kind.RELAY
-    code, info, _ = await refusal(zone.stub.ApproveEnrollment(approval))
+    code, info, _ = await expect_rpc_error(zone.stub.ApproveEnrollment(approval))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
-async def test_rejected_machine_receives_the_reason(zone: Enrolling) -> None:
+async def test_rejected_machine_receives_the_reason(zone: EnrollmentHarness) -> None:
     token, key = await zone.token(needs_approval=True), new_tls_key()
     assert (await zone.enroll(token, "edge-7", key)).HasField("pending")
     rejection = enrollment_pb2.RejectEnrollmentRequest(
         name=f"domains/{DOMAIN}/enrollments/edge-7", reason="not one of ours"
     )
     await zone.stub.RejectEnrollment(rejection)
-    _, info, text = await refusal(zone.enroll(token, "edge-7", key))
+    _, info, text = await expect_rpc_error(zone.enroll(token, "edge-7", key))
     assert info.reason == "ENROLLMENT_REJECTED"
     assert "not one of ours" in text
 
 
-async def test_repeated_failures_are_rate_limited(zone: Enrolling) -> None:
+async def test_repeated_failures_are_rate_limited(zone: EnrollmentHarness) -> None:
     token = f"{DOMAIN}.aaaaaaaaaa.{'0' * 64}"
-    reasons = [(await refused(zone.enroll(token, "edge-7", new_tls_key()))) for _ in range(11)]
+    reasons = [(await error_code_and_reason(zone.enroll(token, "edge-7", new_tls_key()))) for _ in range(11)]
     assert reasons[:10] == [(grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_UNKNOWN")] * 10
     assert reasons[10] == (grpc.StatusCode.RESOURCE_EXHAUSTED, "ENROLLMENT_ATTEMPTS_EXCEEDED")
 
 
-async def test_token_is_sent_only_to_the_controller_of_its_domain(zone: Enrolling) -> None:
+async def test_token_is_sent_only_to_the_controller_of_its_domain(zone: EnrollmentHarness) -> None:
     async def verified(controller: VerifiedController, _: object) -> VerifiedController:
         return controller
 
@@ -209,7 +216,7 @@ async def test_token_is_sent_only_to_the_controller_of_its_domain(zone: Enrollin
     assert (await call_controller([zone.address], DOMAIN, roots, verified)).roots == roots.roots
 
 
-async def test_enrollment_listener_and_main_api_serve_separate_services(zone: Enrolling) -> None:
+async def test_enrollment_listener_and_main_api_serve_separate_services(zone: EnrollmentHarness) -> None:
     """No other service on the enrollment listener, and JoinService nowhere else."""
     mine = zone.federation.client_tls(DOMAIN)
     assert mine is not None
@@ -233,15 +240,15 @@ async def test_enrollment_listener_and_main_api_serve_separate_services(zone: En
 # Recovery.
 
 
-def expired(zone: Enrolling, name: str, days: float, kind: Kind = Kind.NODE) -> Credentials:
+def expired_credentials(zone: EnrollmentHarness, name: str, days: float, kind: Kind = Kind.NODE) -> Credentials:
     """Credentials that ended so many days ago."""
     begun = utc_now() - timedelta(days=days, hours=1)
     directory = zone.federation.certificates.issue(DOMAIN, kind, name, at=begun, lifetime=timedelta(hours=1))
     return TrustFiles.in_directory(directory).read()
 
 
-async def test_machine_recovers_a_certificate_that_expired_while_offline(zone: Enrolling) -> None:
-    old, key = expired(zone, "edge-7", days=60), new_tls_key()
+async def test_machine_recovers_a_certificate_that_expired_while_offline(zone: EnrollmentHarness) -> None:
+    old, key = expired_credentials(zone, "edge-7", days=60), new_tls_key()
     issued = await recover([zone.address], old, key)
     leaf = issued.certificates[0]
     assert (certificate_identity(leaf), leaf.public_key()) == (old.identity, key.public_key())
@@ -250,10 +257,10 @@ async def test_machine_recovers_a_certificate_that_expired_while_offline(zone: E
     assert record.details["replaces"] == fingerprint(old.leaf)
 
 
-async def test_recovery_requires_proof_within_the_grace_period(zone: Enrolling) -> None:
-    old, late = expired(zone, "edge-7", days=1), expired(zone, "edge-8", days=91)
-    person = expired(zone, "alice", days=1, kind=Kind.USER)
-    stranger = expired(zone, "edge-9", days=1)
+async def test_recovery_requires_proof_within_the_grace_period(zone: EnrollmentHarness) -> None:
+    old, late = expired_credentials(zone, "edge-7", days=1), expired_credentials(zone, "edge-8", days=91)
+    person = expired_credentials(zone, "alice", days=1, kind=Kind.USER)
+    stranger = expired_credentials(zone, "edge-9", days=1)
 
     async def attempt(shown: Credentials, signer: Any, nonce: bytes | None = None) -> str:
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
@@ -264,7 +271,7 @@ async def test_recovery_requires_proof_within_the_grace_period(zone: Enrolling) 
                 certificate=to_der(shown.leaf), request=request, nonce=used, signature=sign(signer, used, request)
             )
         )
-        return (await refused(call))[1]
+        return (await error_code_and_reason(call))[1]
 
     assert await attempt(old, stranger.key) == "RENEWAL_PROOF_INVALID"
     assert await attempt(old, old.key, bytes(32)) == "RECOVERY_NONCE_UNKNOWN"
@@ -274,16 +281,18 @@ async def test_recovery_requires_proof_within_the_grace_period(zone: Enrolling) 
     await until(lambda: "RECOVERY_TOO_LATE" in zone.refused(), "the refusals in the audit log")
 
 
-async def test_replaced_machine_cannot_recover_with_its_old_key(zone: Enrolling) -> None:
-    old = expired(zone, "edge-7", days=1)
+async def test_replaced_machine_cannot_recover_with_its_old_key(zone: EnrollmentHarness) -> None:
+    old = expired_credentials(zone, "edge-7", days=1)
     key = new_tls_key()
     assert (await zone.enroll(await zone.token(node="edge-7"), "edge-7", key)).HasField("issued")
     with pytest.raises(JoinRejected, match="RENEWAL_SUPERSEDED"):
         await recover([zone.address], old, new_tls_key())
 
 
-async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_by_token(zone: Enrolling) -> None:
-    old = expired(zone, "edge-7", days=1)
+async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_by_token(
+    zone: EnrollmentHarness,
+) -> None:
+    old = expired_credentials(zone, "edge-7", days=1)
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(
             identity=revocation_pb2.RevokedIdentity(principal="node:edge-7"), reason="stolen"
@@ -297,27 +306,27 @@ async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_b
     assert (await zone.enroll(token, "edge-7", new_tls_key())).HasField("issued")
 
 
-async def test_certificate_stays_revoked_after_it_expires(zone: Enrolling) -> None:
-    old = expired(zone, "edge-7", days=1)
+async def test_certificate_stays_revoked_after_it_expires(zone: EnrollmentHarness) -> None:
+    old = expired_credentials(zone, "edge-7", days=1)
     # It is over by the time at which the certificate is shown, as one would be that was stated while it was good.
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(certificate=to_der(old.leaf), reason="stolen")
     )
     with pytest.raises(JoinRejected, match="CERTIFICATE_REVOKED"):
         await recover([zone.address], old, new_tls_key())
-    other = expired(zone, "edge-8", days=1)
+    other = expired_credentials(zone, "edge-8", days=1)
     assert (await recover([zone.address], other, new_tls_key())).certificates
 
 
-async def test_nonce_is_single_use(zone: Enrolling) -> None:
-    old = expired(zone, "edge-7", days=1)
+async def test_nonce_is_single_use(zone: EnrollmentHarness) -> None:
+    old = expired_credentials(zone, "edge-7", days=1)
     begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
     request = new_csr(new_tls_key())
     recovery = join_pb2.RecoverCertificateRequest(
         certificate=to_der(old.leaf), request=request, nonce=begun.nonce, signature=sign(old.key, begun.nonce, request)
     )
     await zone.join.RecoverCertificate(recovery)
-    assert (await refused(zone.join.RecoverCertificate(recovery)))[1] == "RECOVERY_NONCE_UNKNOWN"
+    assert (await error_code_and_reason(zone.join.RecoverCertificate(recovery)))[1] == "RECOVERY_NONCE_UNKNOWN"
 
 
 # Whatever is sent.
@@ -326,7 +335,7 @@ CLEAN = {grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED, gr
 MUTATIONS = 300
 
 
-def mutated(chance: random.Random, data: bytes) -> bytes:
+def mutate(chance: random.Random, data: bytes) -> bytes:
     """Bytes flipped, cut off, repeated or put in."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, 4)):
@@ -343,11 +352,13 @@ def mutated(chance: random.Random, data: bytes) -> bytes:
     return bytes(changed) if changed != data else data + b"\0"
 
 
-async def test_arbitrary_input_returns_a_well_formed_status(zone: Enrolling, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_arbitrary_input_returns_a_well_formed_status(
+    zone: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Requests near to good ones: nothing takes effect, and the good one does afterwards."""
     monkeypatch.setattr(AttemptLimiter, "wait_s", lambda *_: 0.0)
     chance, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()
-    old = expired(zone, "edge-8", days=1)
+    old = expired_credentials(zone, "edge-8", days=1)
     for _ in range(MUTATIONS):
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
         request = new_csr(new_tls_key())
@@ -358,13 +369,13 @@ async def test_arbitrary_input_returns_a_well_formed_status(zone: Enrolling, mon
             "signature": sign(old.key, begun.nonce, request),
         }
         spoilt = chance.choice(sorted(recovery))
-        recovery[spoilt] = mutated(chance, recovery[spoilt])
-        damaged = mutated(chance, new_csr(key))
+        recovery[spoilt] = mutate(chance, recovery[spoilt])
+        damaged = mutate(chance, new_csr(key))
         for call in (
             zone.join.RecoverCertificate(join_pb2.RecoverCertificateRequest(**recovery)),
             zone.join.Enroll(join_pb2.EnrollRequest(token=token, node="edge-7", request=damaged)),
         ):
-            code, _, text = await refusal(call)
+            code, _, text = await expect_rpc_error(call)
             assert code in CLEAN, text
     assert not zone.audited("certificate.recovered")
     assert not zone.audited("certificate.enrolled")

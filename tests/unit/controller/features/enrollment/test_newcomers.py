@@ -34,8 +34,8 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.v1 import access_pb2, authority_pb2, domain_pb2, enrollment_pb2, options_pb2
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import DOMAIN, NODE, Enrolling, enrolling, laid_out
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.enrolling import DOMAIN, NODE, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
@@ -45,8 +45,8 @@ USER = enrollment_pb2.ENROLLMENT_KIND_USER
 
 
 @pytest.fixture
-async def parent(tmp_path: Path) -> AsyncIterator[Enrolling]:
-    async with enrolling(laid_out(tmp_path / "federation")) as running:
+async def parent(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as running:
         yield running
 
 
@@ -68,28 +68,28 @@ def request_for(kind: Any, domain: str = "", **spec: Any) -> enrollment_pb2.Crea
     return enrollment_pb2.CreateJoinTokenRequest(domain=domain, spec={"kind": kind, **spec})
 
 
-async def token_for(parent: Enrolling, kind: Any, **spec: Any) -> Token:
+async def token_for(parent: EnrollmentHarness, kind: Any, **spec: Any) -> Token:
     token = find_token((await parent.stub.CreateJoinToken(request_for(kind, **spec))).full_token)
     assert token is not None
     return token
 
 
 async def reason_of(call: Any) -> str:
-    return str((await refusal(call))[1].reason)
+    return str((await expect_rpc_error(call))[1].reason)
 
 
-def children(parent: Enrolling) -> dict[str, str]:
+def children(parent: EnrollmentHarness) -> dict[str, str]:
     return get_child_controllers(parent.replica.config, parent.replica.state)
 
 
 async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(tmp_path: Path) -> None:
-    federation, child = laid_out(tmp_path), Child()
-    async with enrolling(federation) as parent:
+    federation, child = create_enrollment_files(tmp_path), Child()
+    async with serve_enrollment(federation) as parent:
         level = authority_pb2.AUTHORITY_LEVEL_REGIONAL
         token = await token_for(parent, CONTROLLER, name="region-a", level=level)
         grant, at_once = await asyncio.gather(child.join(token), child.join(token))
         assert at_once == grant
-    async with enrolling(federation) as parent:
+    async with serve_enrollment(federation) as parent:
         assert await child.join(token) == grant
         state = parent.replica.state
         assert children(parent) == {"region-a-control": "region-a"}
@@ -102,10 +102,10 @@ async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(tmp_p
 
 
 async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(tmp_path: Path) -> None:
-    federation = laid_out(tmp_path)
+    federation = create_enrollment_files(tmp_path)
     with federation.config_path(DOMAIN).open("a") as settings:
         settings.write('\n[[downstream.domains]]\ndomain = "zone-1"\nbatch_size = 7\n')
-    async with enrolling(federation) as parent:
+    async with serve_enrollment(federation) as parent:
         for name in ("zone-1", "zone-2"):
             await Child().join(await token_for(parent, CONTROLLER, name=name))
         downstream = DownstreamBatcher(parent.replica.config, children(parent))
@@ -117,7 +117,7 @@ async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(t
     assert [downstream.batch_events(f"zone-{n}-control") for n in (1, 2)] == [7, 0]
 
 
-async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
+async def test_a_used_token_admits_no_other_keys(parent: EnrollmentHarness) -> None:
     token, child = await token_for(parent, CONTROLLER, name="zone-1"), Child()
     await child.join(token)
     for other in (Child(), Child(key=child.key), Child(signer=child.signer)):
@@ -125,7 +125,7 @@ async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
             await other.join(token)
 
 
-async def test_id_of_a_retired_child_cannot_be_reused(parent: Enrolling) -> None:
+async def test_id_of_a_retired_child_cannot_be_reused(parent: EnrollmentHarness) -> None:
     used, spare = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
     child = Child()
     await child.join(used)
@@ -135,28 +135,28 @@ async def test_id_of_a_retired_child_cannot_be_reused(parent: Enrolling) -> None
     for token, message in ((used, "has since been retired"), (spare, "is retired")):
         with pytest.raises(JoinRejected, match=message):
             await child.join(token)
-    _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
+    _, _, text = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text
 
 
-async def test_id_is_assigned_only_once(parent: Enrolling) -> None:
+async def test_id_is_assigned_only_once(parent: EnrollmentHarness) -> None:
     tokens = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
     outcomes = await asyncio.gather(*(Child().join(t) for t in tokens), return_exceptions=True)
     [refused] = [each for each in outcomes if isinstance(each, BaseException)]
     assert "ENROLLMENT_NAME_TAKEN" in str(refused)
     for name in ("zone-1", DOMAIN):
-        code, _, _ = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
+        code, _, _ = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
         assert code == grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_the_holder_of_a_token_cannot_choose_the_domain(parent: Enrolling) -> None:
+async def test_the_holder_of_a_token_cannot_choose_the_domain(parent: EnrollmentHarness) -> None:
     token = await token_for(parent, CONTROLLER, name="zone-1")
     token.details.name = "zone-2"
     grant = await Child().join(token)
     assert certificate_identity(parse_der(grant.certificates[0])).domain == "zone-1"
 
 
-async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
+async def test_an_expired_token_creates_nothing(parent: EnrollmentHarness) -> None:
     soon = utc_now() + timedelta(minutes=1)
     token = await token_for(parent, CONTROLLER, name="zone-1", expire_time=soon)
     await Clock.running().advance(seconds=61)
@@ -165,7 +165,7 @@ async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
     assert "zone-1" not in parent.replica.state.authority.records
 
 
-async def test_token_is_sent_only_to_its_pinned_controller(parent: Enrolling) -> None:
+async def test_token_is_sent_only_to_its_pinned_controller(parent: EnrollmentHarness) -> None:
     token = await token_for(parent, CONTROLLER, name="zone-1")
     for wrong in ({"root_sha256": bytes(32)}, {"path": ["above"]}):
         details = join_pb2.JoinTokenDetails(**wrong)
@@ -176,7 +176,7 @@ async def test_token_is_sent_only_to_its_pinned_controller(parent: Enrolling) ->
     await Child().join(token)
 
 
-async def test_token_of_the_wrong_kind_is_rejected_and_stays_unused(parent: Enrolling) -> None:
+async def test_token_of_the_wrong_kind_is_rejected_and_stays_unused(parent: EnrollmentHarness) -> None:
     for_child = await token_for(parent, CONTROLLER, name="zone-1")
     for_node = await token_for(parent, NODE)
     with pytest.raises(JoinRejected, match="JOIN_TOKEN_WRONG_KIND"):
@@ -206,7 +206,7 @@ def test_token_spec_accepts_only_the_fields_of_its_kind(kind: Any, spec: dict[st
         check_spec(request_for(kind, **spec).spec)
 
 
-async def test_roles_limit_which_tokens_a_user_can_create(parent: Enrolling) -> None:
+async def test_roles_limit_which_tokens_a_user_can_create(parent: EnrollmentHarness) -> None:
     await Child().join(await token_for(parent, CONTROLLER, name="zone-1"))
     for domain, name in (("zone-1", "zoe"), (DOMAIN, "gail")):
         spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [f"user:{name}"]}
@@ -223,11 +223,11 @@ async def test_roles_limit_which_tokens_a_user_can_create(parent: Enrolling) -> 
         own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, name)).read()
         tls = ClientTls.from_credentials(own, own.controller_name())
         async with open_channel(federation.address(DOMAIN), (), tls) as channel:
-            code, _, _ = await refusal(Stub(channel).CreateJoinToken(request))
+            code, _, _ = await expect_rpc_error(Stub(channel).CreateJoinToken(request))
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
-async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: Enrolling) -> None:
+async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: EnrollmentHarness) -> None:
     spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:gail"]}
     binding = access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="gail", spec=spec)
     await parent.stub.CreateRoleBinding(binding)
@@ -246,31 +246,31 @@ async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: Enro
     assert listed.state == enrollment_pb2.JOIN_TOKEN_STATE_REVOKED
 
 
-async def test_a_token_for_a_mistyped_domain_is_not_found(parent: Enrolling) -> None:
-    code, _, _ = await refusal(parent.stub.CreateJoinToken(request_for(NODE, "zone-l")))
+async def test_a_token_for_a_mistyped_domain_is_not_found(parent: EnrollmentHarness) -> None:
+    code, _, _ = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(NODE, "zone-l")))
     assert code == grpc.StatusCode.NOT_FOUND
 
 
 async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Path) -> None:
-    federation = laid_out(tmp_path)
+    federation = create_enrollment_files(tmp_path)
     data_dir = load_config(federation.config_path(DOMAIN)).controller.data_dir
     data_dir.mkdir(parents=True, exist_ok=True)
     own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, "ida")).read()
     queue_for_audit(data_dir, own.leaf)
-    async with enrolling(federation) as parent:
+    async with serve_enrollment(federation) as parent:
         await until(lambda: not list(data_dir.glob("issued-user-*")), "the file gone")
         [entry] = parent.audited("certificate.issued")
     assert entry.details["fingerprint"] == fingerprint(own.leaf)
 
 
-async def test_replica_tokens_require_rbac(parent: Enrolling) -> None:
+async def test_replica_tokens_require_rbac(parent: EnrollmentHarness) -> None:
     parent.replica.authorizer.enforced = False
     request = request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, name="r2")
-    _, _, text = await refusal(parent.stub.CreateJoinToken(request))
+    _, _, text = await expect_rpc_error(parent.stub.CreateJoinToken(request))
     assert "replica tokens require RBAC" in text
 
 
-async def test_user_gets_one_certificate_per_token(parent: Enrolling) -> None:
+async def test_user_gets_one_certificate_per_token(parent: EnrollmentHarness) -> None:
     token, key = await token_for(parent, USER, name="bob"), new_tls_key()
 
     def join(key: TlsKey) -> Any:
@@ -286,7 +286,7 @@ async def test_user_gets_one_certificate_per_token(parent: Enrolling) -> None:
     assert len(parent.audited("certificate.enrolled")) == 1
 
 
-async def test_token_admits_the_configured_number_of_machines(parent: Enrolling) -> None:
+async def test_token_admits_the_configured_number_of_machines(parent: EnrollmentHarness) -> None:
     token = await parent.token(max_uses=3)
     keys = {f"edge-{number}": new_tls_key() for number in range(5)}
     first = await parent.enroll(token, "edge-0", keys["edge-0"])

@@ -14,13 +14,13 @@ from souverix.node.main import main
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.unit.controller.enrolling import RELAY, enrolling, laid_out
+from tests.unit.controller.enrolling import RELAY, create_enrollment_files, serve_enrollment
 
 SAMPLE = Path(__file__).parents[5] / "deploy/debian/conf/relay.toml"
 
 
 async def test_relay_rejects_a_node_token_and_leaves_it_unused(tmp_path: Path) -> None:
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         settings = re.sub(r"(?m)^# (\w+ = )", r"\1", SAMPLE.read_text())
         settings = settings.replace("192.0.2.7:7444", zone.address)
         (tmp_path / "relay.toml").write_text(settings.replace("/var/lib/souverix-relay", str(tmp_path)))

@@ -31,10 +31,10 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.channels import open_channel, served_certificate
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until, wait_until
@@ -43,12 +43,12 @@ DAY = timedelta(days=1)
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
-    async with enrolling(laid_out(tmp_path / "federation")) as running:
+async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as running:
         yield running
 
 
-def leaf(zone: Enrolling, name: str, age: timedelta, kind: Kind = Kind.NODE) -> Path:
+def leaf(zone: EnrollmentHarness, name: str, age: timedelta, kind: Kind = Kind.NODE) -> Path:
     """A directory with a certificate of a day, made so long ago."""
     return zone.federation.certificates.issue(DOMAIN, kind, name, at=utc_now() - age, lifetime=DAY)
 
@@ -57,8 +57,8 @@ def read(directory: Path) -> Credentials:
     return TrustFiles.in_directory(directory).read()
 
 
-async def asked(
-    zone: Enrolling, by: Credentials | None, of: Credentials, signer: Any = None
+async def request_renewal(
+    zone: EnrollmentHarness, by: Credentials | None, of: Credentials, signer: Any = None
 ) -> renewal_pb2.RenewCertificateResponse:
     """One bare call, by the bearer of one certificate for another."""
     tls = zone.federation.client_tls(DOMAIN)
@@ -76,14 +76,14 @@ async def asked(
     return reply
 
 
-def renewer(zone: Enrolling, directory: Path, name: str, *enrollment: str) -> Renewer:
+def renewer(zone: EnrollmentHarness, directory: Path, name: str, *enrollment: str) -> Renewer:
     certificate = load_agent_certificate(TrustFiles.in_directory(directory), name, [Kind.NODE])
     address = zone.federation.address(DOMAIN)
     return Renewer(certificate, certificate.agent_tls, [address], enrollment, lambda: 0.0)
 
 
 async def test_machine_renews_only_after_two_thirds_of_the_lifetime(
-    zone: Enrolling, monkeypatch: pytest.MonkeyPatch
+    zone: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewing, "POLL_S", 0.05)
     young, due = leaf(zone, "young", DAY / 2), leaf(zone, "due", DAY * 0.7)
@@ -103,7 +103,7 @@ async def test_machine_renews_only_after_two_thirds_of_the_lifetime(
     assert record.details["fingerprint"] == fingerprint(renewed.leaf)
 
 
-async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enrolling) -> None:
+async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: EnrollmentHarness) -> None:
     directory = leaf(zone, "edge-7", DAY * 0.7)
     stolen = read(directory)
     assert await renewer(zone, directory, "edge-7").renew()
@@ -112,7 +112,7 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enr
         revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(stolen.leaf), reason="stolen")
     )
     assert revocation.revocation.spec.principal == "", "it was not issued here"
-    _, info, text = await refusal(asked(zone, taken, taken))
+    _, info, text = await expect_rpc_error(request_renewal(zone, taken, taken))
     assert info.reason == "CERTIFICATE_REVOKED"
     assert "was renewed from a certificate that was revoked" in text
     # Of what was issued here it is known whose it is, by its fingerprint alone.
@@ -126,7 +126,7 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enr
     assert [each.spec.certificates.fingerprint for each in listed.revocations] == [fingerprint(taken.leaf)]
 
 
-async def test_machine_automatically_recovers_an_expired_certificate(zone: Enrolling) -> None:
+async def test_machine_automatically_recovers_an_expired_certificate(zone: EnrollmentHarness) -> None:
     directory = leaf(zone, "edge-7", DAY * 3)
     assert not await renewer(zone, directory, "edge-7").renew()
     assert await renewer(zone, directory, "edge-7", zone.address).renew()
@@ -134,7 +134,7 @@ async def test_machine_automatically_recovers_an_expired_certificate(zone: Enrol
 
 
 async def test_machine_automatically_recovers_a_future_dated_certificate(
-    zone: Enrolling, monkeypatch: pytest.MonkeyPatch
+    zone: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after clocks of a whole site ran ahead for a while."""
     monkeypatch.setattr(renewing, "POLL_S", 0.05)
@@ -147,7 +147,7 @@ async def test_machine_automatically_recovers_a_future_dated_certificate(
     read(directory).verify(utc_now())
 
 
-async def renewed_by(zone: Enrolling) -> Credentials:
+async def renewed_by(zone: EnrollmentHarness) -> Credentials:
     """Waits until the controller uses a certificate in its key store, and returns it."""
     used, stored = zone.replica.credentials, zone.replica.keys.store.tls_files
     assert used is not None
@@ -157,7 +157,7 @@ async def renewed_by(zone: Enrolling) -> Credentials:
 
 async def test_controller_renews_its_future_dated_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, lifetime=7 * DAY)
         made_ahead = read(own).leaf
@@ -165,18 +165,18 @@ async def test_controller_renews_its_future_dated_certificate(tmp_path: Path, mo
         assert read(own).leaf == made_ahead
 
 
-async def test_only_a_relay_can_forward_another_machines_renewal(zone: Enrolling) -> None:
+async def test_only_a_relay_can_forward_another_machines_renewal(zone: EnrollmentHarness) -> None:
     due, other = read(leaf(zone, "edge-7", DAY * 0.7)), read(leaf(zone, "edge-8", DAY * 0.7))
     relay = read(leaf(zone, "relay-1", DAY / 2, Kind.RELAY))
-    code, info, text = await refusal(asked(zone, other, due))
+    code, info, text = await expect_rpc_error(request_renewal(zone, other, due))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "IDENTITY_MISMATCH")
     assert "node:edge-8 is not allowed to renew the certificate of node:edge-7" in text
-    _, info, _ = await refusal(asked(zone, relay, due, signer=relay.key))
+    _, info, _ = await expect_rpc_error(request_renewal(zone, relay, due, signer=relay.key))
     assert info.reason == "RENEWAL_PROOF_INVALID"
-    _, info, _ = await refusal(asked(zone, None, due))
+    _, info, _ = await expect_rpc_error(request_renewal(zone, None, due))
     assert info.reason == "ACCESS_DENIED"
-    assert (await asked(zone, relay, due)).issued.certificates
-    assert (await asked(zone, due, due)).issued.certificates
+    assert (await request_renewal(zone, relay, due)).issued.certificates
+    assert (await request_renewal(zone, due, due)).issued.certificates
 
 
 async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
@@ -187,11 +187,13 @@ async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
     assert as_rejection(caught.value) is None
 
 
-async def test_child_domain_client_cannot_get_a_parent_domain_certificate(zone: Enrolling, tmp_path: Path) -> None:
+async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
+    zone: EnrollmentHarness, tmp_path: Path
+) -> None:
     """Else whoever holds the authority of a domain below could name nodes of all the others."""
     now = utc_now()
     above = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
-    below = authority_below(above, "region-a", now)
+    below = create_child_ca(above, "region-a", now)
     tls = zone.federation.client_tls(DOMAIN)
     assert tls is not None
     async with open_channel(zone.federation.address(DOMAIN), (), tls) as channel:
@@ -207,32 +209,32 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(zone: 
     write_identity(tmp_path, to_pem(key), (issued, *below.intermediates))
     write_roots(tmp_path, below.certificates[-1:])
     old = read(tmp_path)
-    _, info, text = await refusal(asked(zone, old, old))
+    _, info, text = await expect_rpc_error(request_renewal(zone, old, old))
     assert info.reason == "RENEWAL_WRONG_DOMAIN", text
     assert not zone.audited("certificate.renewed")
 
 
-async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: Enrolling) -> None:
+async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: EnrollmentHarness) -> None:
     due = read(leaf(zone, "due", DAY * 0.7))
-    answers = await asyncio.gather(*(asked(zone, due, due) for _ in range(12)), return_exceptions=True)
+    answers = await asyncio.gather(*(request_renewal(zone, due, due) for _ in range(12)), return_exceptions=True)
     assert sum(not isinstance(each, BaseException) for each in answers) == 6
     assert len(zone.audited("certificate.renewed")) == 6
 
 
-async def test_renewals_are_rate_limited(zone: Enrolling) -> None:
+async def test_renewals_are_rate_limited(zone: EnrollmentHarness) -> None:
     young = read(leaf(zone, "young", DAY / 10))
-    assert (await refusal(asked(zone, young, young)))[1].reason == "RENEWAL_TOO_EARLY"
+    assert (await expect_rpc_error(request_renewal(zone, young, young)))[1].reason == "RENEWAL_TOO_EARLY"
     due = read(leaf(zone, "due", DAY * 0.7))
     for _ in range(6):
-        await asked(zone, due, due)
-    assert (await refusal(asked(zone, due, due)))[1].reason == "RENEWAL_TOO_EARLY"
+        await request_renewal(zone, due, due)
+    assert (await expect_rpc_error(request_renewal(zone, due, due)))[1].reason == "RENEWAL_TOO_EARLY"
 
 
 async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         certificates = zone.federation.certificates
         address = zone.federation.address(DOMAIN)
         own = certificates.issue(
@@ -254,7 +256,7 @@ async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
     [(1, 6, False, 6), (1, 168, False, 15), (12, 2, False, 2), (12, 6, True, 6), (12, 168, True, 16)],
 )
 async def test_scheduled_machine_renews_before_going_offline_or_reconnects_before_expiry(
-    zone: Enrolling, age_h: int, pause_h: int, is_renewed: bool, allowed_h: int
+    zone: EnrollmentHarness, age_h: int, pause_h: int, is_renewed: bool, allowed_h: int
 ) -> None:
     directory = leaf(zone, "buoy", DAY * age_h / 24)
     before = fingerprint(read(directory).leaf)

@@ -15,42 +15,42 @@ from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, sign_with_tls_key
 from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
-from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
+async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
     """A controller with the nodes edge-7 and edge-8."""
-    async with enrolling(laid_out(tmp_path / "federation")) as running:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as running:
         for node in ("edge-7", "edge-8"):
             await running.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node))
         yield running
 
 
-def certificate(zone: Enrolling, name: str, kind: Kind = Kind.NODE) -> Credentials:
+def certificate(zone: EnrollmentHarness, name: str, kind: Kind = Kind.NODE) -> Credentials:
     return TrustFiles.in_directory(zone.federation.certificates.issue(DOMAIN, kind, name)).read()
 
 
-async def begin_emergency(zone: Enrolling, node: str) -> None:
+async def begin_emergency(zone: EnrollmentHarness, node: str) -> None:
     transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
     request = node_pb2.TransitionNodeRequest(name=f"nodes/{node}", transition=transition, reason="stolen")
     await zone.stub.TransitionNode(request)
 
 
-async def lifecycle(zone: Enrolling, node: str) -> lifecycle_pb2.LifecycleState:
+async def lifecycle(zone: EnrollmentHarness, node: str) -> lifecycle_pb2.LifecycleState:
     reply = await zone.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
     found: lifecycle_pb2.LifecycleState = reply.node.lifecycle
     return found
 
 
-async def order(zone: Enrolling, shown: Credentials) -> str:
+async def order(zone: EnrollmentHarness, shown: Credentials) -> str:
     """Returns the order for the owner of a certificate, or the reason why there is none."""
     call = zone.join.GetWipeOrder(join_pb2.GetWipeOrderRequest(certificate=to_der(shown.leaf)))
     try:
         return str((await call).order)
     except grpc.aio.AioRpcError:
-        _, info, _ = await refusal(call)
+        _, info, _ = await expect_rpc_error(call)
         return str(info.reason)
 
 
@@ -63,7 +63,7 @@ def confirmation(shown: Credentials, key: TlsKey, order: str) -> join_pb2.Confir
     )
 
 
-async def test_only_emergency_decommissioning_issues_a_wipe_order(zone: Enrolling) -> None:
+async def test_only_emergency_decommissioning_issues_a_wipe_order(zone: EnrollmentHarness) -> None:
     lost, other = certificate(zone, "edge-7"), certificate(zone, "edge-8")
     person = certificate(zone, "edge-7", Kind.USER)
     assert await order(zone, lost) == "WIPE_NOT_REQUESTED"
@@ -75,7 +75,7 @@ async def test_only_emergency_decommissioning_issues_a_wipe_order(zone: Enrollin
         assert await order(zone, shown) == "WIPE_NOT_REQUESTED"
 
 
-async def test_confirmation_is_accepted_once_and_only_for_its_order(zone: Enrolling) -> None:
+async def test_confirmation_is_accepted_once_and_only_for_its_order(zone: EnrollmentHarness) -> None:
     lost, other = certificate(zone, "edge-7"), certificate(zone, "edge-8")
     await begin_emergency(zone, "edge-7")
     await begin_emergency(zone, "edge-8")
@@ -85,7 +85,7 @@ async def test_confirmation_is_accepted_once_and_only_for_its_order(zone: Enroll
         confirmation(lost, lost.key, of_other),
         confirmation(other, other.key, ordered),
     ):
-        _, info, _ = await refusal(zone.join.ConfirmWipe(forged))
+        _, info, _ = await expect_rpc_error(zone.join.ConfirmWipe(forged))
         assert info.reason == "WIPE_PROOF_INVALID"
     assert (await lifecycle(zone, "edge-7")).wipe_not_confirmed
 

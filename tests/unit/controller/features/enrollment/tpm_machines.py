@@ -33,24 +33,26 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
 from souverix.trust.renewal import sign, tpm_claim_digest, tpm_claim_message
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2
-from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling
-from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, proof_of
+from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, serve_enrollment
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_challenge
 from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.swtpm import Swtpm
 
 
-async def refused(call: Any, words: str) -> grpc.StatusCode:
+async def expect_rpc_status(call: Any, words: str) -> grpc.StatusCode:
     with pytest.raises(grpc.aio.AioRpcError) as error:
         await call
     assert words in str(error.value.details())
     return error.value.code()
 
 
-class Site:
+class TpmSite:
     """The controller, and a relay through which machines link."""
 
-    def __init__(self, zone: Enrolling, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]) -> None:
+    def __init__(
+        self, zone: EnrollmentHarness, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]
+    ) -> None:
         self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
         self._stack, self._new_tpm = stack, new_tpm
         self._tls = zone.federation.certificates.client_tls(DOMAIN)
@@ -120,9 +122,9 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def site_of(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[Site]:
-    async with enrolling(federation) as zone, contextlib.AsyncExitStack() as stack:
-        site = Site(zone, stack, new_tpm)
+async def run_tpm_site(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[TpmSite]:
+    async with serve_enrollment(federation) as zone, contextlib.AsyncExitStack() as stack:
+        site = TpmSite(zone, stack, new_tpm)
         assert (await site.relay.greet()).HasField("welcome")
         yield site
 
@@ -133,7 +135,7 @@ class Machine:
     keys: NodeKeys
     own: Credentials
 
-    def __init__(self, site: Site, swtpm: Swtpm, node: str) -> None:
+    def __init__(self, site: TpmSite, swtpm: Swtpm, node: str) -> None:
         self.site, self.swtpm, self.node = site, swtpm, node
         self.agent_key, self.run = Ed25519Signer.generate(), uuid.uuid4().hex
         self.in_files: Credentials | None = None
@@ -205,7 +207,7 @@ class Machine:
         answer = await self.hear("challenge", "goodbye")
         if answer.HasField("challenge"):
             words = (answer.fence.controller, self.node, "s1", self.run)
-            proof = await asyncio.to_thread(proof_of, self.agent_key, self.own, words, answer.challenge.nonce)
+            proof = await asyncio.to_thread(sign_challenge, self.agent_key, self.own, words, answer.challenge.nonce)
             proof.encryption_key.public_key = secrets_key
             await relay.request(self.stream, proof=proof)
             answer = await self.hear("welcome", "goodbye")

@@ -28,7 +28,7 @@ async def add_node(served: Controller, node: str, domain: str, **spec: Any) -> N
     )
 
 
-async def fleet_of(served: Controller) -> None:
+async def create_sample_fleet(served: Controller) -> None:
     """global ── region-a ── zone-1 (n1, n2), zone-2 (n3); cluster-x (no nodes)."""
     await add_domain(served, "region-a")
     for zone in ("zone-1", "zone-2"):
@@ -38,17 +38,19 @@ async def fleet_of(served: Controller) -> None:
         await add_node(served, node, zone)
 
 
-def between(start: str, end: str, type_: int = SIGNALING, **more: Any) -> graph_pb2.RelationshipSpec:
+def relationship_spec(start: str, end: str, type_: int = SIGNALING, **more: Any) -> graph_pb2.RelationshipSpec:
     return graph_pb2.RelationshipSpec(from_node=start, to_node=end, type=type_, **more)  # type: ignore[arg-type]
 
 
-async def create(served: Controller, spec: graph_pb2.RelationshipSpec, **fields: Any) -> graph_pb2.Relationship:
+async def create_relationship(
+    served: Controller, spec: graph_pb2.RelationshipSpec, **fields: Any
+) -> graph_pb2.Relationship:
     request = graph_pb2.CreateRelationshipRequest(spec=spec, **fields)
     created: graph_pb2.Relationship = (await served.stub.CreateRelationship(request)).relationship
     return created
 
 
-async def link(served: Controller, node: str, domain: str, mode: str, relay: str = "") -> None:
+async def write_link_state(served: Controller, node: str, domain: str, mode: str, relay: str = "") -> None:
     """Records a node's link state, after a report that the node is healthy."""
     report = node_pb2.ActualState(runtime={"health": node_pb2.RUNTIME_HEALTH_OK})
     await served.write(Key(domain, f"nodes/{node}", ACTUAL_STATE), report)

@@ -18,11 +18,11 @@ def both_ways(edges: Iterable[Edge]) -> EdgesOf:
     return lambda vertex: [e for e in held if vertex in (e.start, e.end)]
 
 
-def outwards(edges: Iterable[Edge]) -> EdgesOf:
+def outgoing_edges(edges: Iterable[Edge]) -> EdgesOf:
     held = sorted(set(edges))
     return lambda vertex: [e for e in held if e.start == vertex]
 
 
-def inwards(edges: Iterable[Edge]) -> EdgesOf:
+def incoming_edges(edges: Iterable[Edge]) -> EdgesOf:
     held = sorted(set(edges))
     return lambda vertex: [e for e in held if e.end == vertex]

@@ -10,17 +10,24 @@ import grpc
 import pytest
 
 from souverix.v1 import authority_pb2, graph_pb2
-from tests.unit.controller.features.graph.graph_steps import MEDIA, MEMBER, SIGNALING, between, create, fleet_of
+from tests.unit.controller.features.graph.graph_steps import (
+    MEDIA,
+    MEMBER,
+    SIGNALING,
+    create_relationship,
+    create_sample_fleet,
+    relationship_spec,
+)
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_zone
 from tools.lab.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
     ("spec", "holder"),
     [
-        (between("n1", "n2"), "zone-1"),
-        (between("n1", "n3"), "region-a"),
+        (relationship_spec("n1", "n2"), "zone-1"),
+        (relationship_spec("n1", "n3"), "region-a"),
         (graph_pb2.RelationshipSpec(from_node="n1", to_domain="region-a", type=MEDIA), "region-a"),
         (graph_pb2.RelationshipSpec(from_domain="global", to_domain="zone-1", type=MEDIA), "global"),
     ],
@@ -28,8 +35,8 @@ from tools.lab.waiting import DEADLINE_S
 async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
     root: Controller, spec: graph_pb2.RelationshipSpec, holder: str
 ) -> None:
-    await fleet_of(root)
-    created = await create(root, spec)
+    await create_sample_fleet(root)
+    created = await create_relationship(root, spec)
     assert created.domain == holder
     assert created.name == f"domains/{holder}/relationships/{created.id}"
     assert created.spec == spec
@@ -40,21 +47,23 @@ async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
 
 
 async def test_explicit_domain_must_contain_both_endpoints(root: Controller) -> None:
-    await fleet_of(root)
-    assert (await create(root, between("n1", "n2"), domain="global")).domain == "global"
-    code, info, message = await refusal(create(root, between("n1", "n3"), domain="zone-1"))
+    await create_sample_fleet(root)
+    assert (await create_relationship(root, relationship_spec("n1", "n2"), domain="global")).domain == "global"
+    code, info, message = await expect_rpc_error(
+        create_relationship(root, relationship_spec("n1", "n3"), domain="zone-1")
+    )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
     assert "zone-2" in message
 
 
 async def test_duplicate_edge_requires_a_different_id(root: Controller) -> None:
-    await fleet_of(root)
-    first = await create(root, between("n1", "n2"))
-    code, info, _ = await refusal(create(root, between("n1", "n2")))
+    await create_sample_fleet(root)
+    first = await create_relationship(root, relationship_spec("n1", "n2"))
+    code, info, _ = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n2")))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, first.name)
-    other = await create(root, between("n1", "n2"), relationship_id="backup")
+    other = await create_relationship(root, relationship_spec("n1", "n2"), relationship_id="backup")
     assert other.name == "domains/zone-1/relationships/backup"
-    assert (await create(root, between("n1", "n2", MEDIA))).name != first.name
+    assert (await create_relationship(root, relationship_spec("n1", "n2", MEDIA))).name != first.name
 
 
 @pytest.mark.parametrize(
@@ -63,43 +72,43 @@ async def test_duplicate_edge_requires_a_different_id(root: Controller) -> None:
         (graph_pb2.RelationshipSpec(to_node="n2", type=SIGNALING), "spec.from_node"),
         (graph_pb2.RelationshipSpec(from_node="n1", type=SIGNALING), "spec.to_node"),
         (graph_pb2.RelationshipSpec(from_node="n1", to_node="n2", to_domain="zone-1", type=MEDIA), "spec.to_node"),
-        (between("n1", "n2", 0), "spec.type"),
-        (between("n1", "n2", 99), "spec.type"),
-        (between("n1", "n2", graph_pb2.EDGE_TYPE_CONTAINS), "spec.type"),
-        (between("n1", "n1"), "spec"),
-        (between("n1", "N 2"), "spec.to_node"),
-        (between("n1", "n2", MEMBER), "spec.to_domain"),
+        (relationship_spec("n1", "n2", 0), "spec.type"),
+        (relationship_spec("n1", "n2", 99), "spec.type"),
+        (relationship_spec("n1", "n2", graph_pb2.EDGE_TYPE_CONTAINS), "spec.type"),
+        (relationship_spec("n1", "n1"), "spec"),
+        (relationship_spec("n1", "N 2"), "spec.to_node"),
+        (relationship_spec("n1", "n2", MEMBER), "spec.to_domain"),
         (graph_pb2.RelationshipSpec(from_node="n1", to_domain="zone-2", type=MEMBER), "spec.to_domain"),
-        (between("n1", "n2", description="x" * 5_000), "spec.description"),
-        (between("n1", "n2", tags=[""]), "spec.tags[0]"),
+        (relationship_spec("n1", "n2", description="x" * 5_000), "spec.description"),
+        (relationship_spec("n1", "n2", tags=[""]), "spec.tags[0]"),
     ],
 )
 async def test_invalid_edge_error_identifies_the_field(
     root: Controller, spec: graph_pb2.RelationshipSpec, field: str
 ) -> None:
-    await fleet_of(root)
-    code, info, _ = await refusal(create(root, spec))
+    await create_sample_fleet(root)
+    code, info, _ = await expect_rpc_error(create_relationship(root, spec))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_missing_endpoint_returns_not_found(root: Controller) -> None:
-    await fleet_of(root)
-    code, info, message = await refusal(create(root, between("n1", "n9")))
+    await create_sample_fleet(root)
+    code, info, message = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n9")))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
     assert "specify the domain" in message
 
 
 async def test_membership_edge_must_point_to_a_cluster(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     spec = graph_pb2.RelationshipSpec(from_node="n1", to_domain="cluster-x", type=MEMBER)
-    created = await create(root, spec)
+    created = await create_relationship(root, spec)
     assert created.domain == "region-a"
     assert not created.HasField("health")
 
 
 async def test_update_preserves_endpoints_and_honors_etag_and_mask(root: Controller) -> None:
-    await fleet_of(root)
-    old = await create(root, between("n1", "n2", description="old", tags=["core"]))
+    await create_sample_fleet(root)
+    old = await create_relationship(root, relationship_spec("n1", "n2", description="old", tags=["core"]))
     request = graph_pb2.UpdateRelationshipRequest(
         relationship=graph_pb2.Relationship(
             name=old.name, spec=graph_pb2.RelationshipSpec(description="new"), etag=old.etag
@@ -108,36 +117,36 @@ async def test_update_preserves_endpoints_and_honors_etag_and_mask(root: Control
     new = (await root.stub.UpdateRelationship(request)).relationship
     assert (new.spec.description, list(new.spec.tags)) == ("new", ["core"])
     assert new.etag != old.etag
-    code, info, _ = await refusal(root.stub.UpdateRelationship(request))
+    code, info, _ = await expect_rpc_error(root.stub.UpdateRelationship(request))
     assert (code, info.metadata["etag"]) == (grpc.StatusCode.ABORTED, new.etag)
     moved = graph_pb2.UpdateRelationshipRequest(
         relationship=graph_pb2.Relationship(name=old.name, spec=graph_pb2.RelationshipSpec(to_node="n3"), etag=new.etag)
     )
-    code, _, message = await refusal(root.stub.UpdateRelationship(moved))
+    code, _, message = await expect_rpc_error(root.stub.UpdateRelationship(moved))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert "endpoints are immutable" in message
 
 
 async def test_id_of_a_deleted_edge_can_be_reused(root: Controller) -> None:
-    await fleet_of(root)
-    made = await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    made = await create_relationship(root, relationship_spec("n1", "n2"))
     stale = graph_pb2.DeleteRelationshipRequest(name=made.name, etag="other")
-    code, _, _ = await refusal(root.stub.DeleteRelationship(stale))
+    code, _, _ = await expect_rpc_error(root.stub.DeleteRelationship(stale))
     assert code is grpc.StatusCode.ABORTED
     reply = await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     assert reply.receipt.domain == "zone-1"
-    code, _, _ = await refusal(root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name)))
+    code, _, _ = await expect_rpc_error(root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name)))
     assert code is grpc.StatusCode.NOT_FOUND
-    assert (await create(root, between("n1", "n2"))).name == made.name
+    assert (await create_relationship(root, relationship_spec("n1", "n2"))).name == made.name
 
 
 async def test_retry_is_idempotent_and_validate_only_writes_nothing(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     before = root.replica.state.next_offset
-    shown = await create(root, between("n1", "n2"), validate_only=True)
+    shown = await create_relationship(root, relationship_spec("n1", "n2"), validate_only=True)
     assert shown.domain == "zone-1"
     assert root.replica.state.next_offset == before
-    request = graph_pb2.CreateRelationshipRequest(spec=between("n1", "n2"), request_id="q-1")
+    request = graph_pb2.CreateRelationshipRequest(spec=relationship_spec("n1", "n2"), request_id="q-1")
     first = await root.stub.CreateRelationship(request)
     again = await root.stub.CreateRelationship(request)
     assert again.receipt.repeated_request
@@ -145,8 +154,8 @@ async def test_retry_is_idempotent_and_validate_only_writes_nothing(root: Contro
 
 
 async def test_every_write_is_audited(root: Controller) -> None:
-    await fleet_of(root)
-    made = await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    made = await create_relationship(root, relationship_spec("n1", "n2"))
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     actions = [
         item.write.body().action for item in root.replica.state.audits if item.write.body().resource == made.name
@@ -161,10 +170,10 @@ async def names(served: Controller, **fields: Any) -> list[str]:
 
 
 async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2", tags=["a", "b"]), relationship_id="one")
-    await create(root, between("n2", "n1", MEDIA), relationship_id="two")
-    await create(root, between("n3", "n1", MEDIA, tags=["b"]), relationship_id="three")
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n2", tags=["a", "b"]), relationship_id="one")
+    await create_relationship(root, relationship_spec("n2", "n1", MEDIA), relationship_id="two")
+    await create_relationship(root, relationship_spec("n3", "n1", MEDIA, tags=["b"]), relationship_id="three")
     assert await names(root) == ["three", "one", "two"]
     assert await names(root, domain="zone-1") == ["one", "two"]
     assert await names(root, domain="region-a") == ["three"]
@@ -182,7 +191,7 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
         if not token:
             break
     assert paged == ["three", "one", "two"]
-    code, info, _ = await refusal(
+    code, info, _ = await expect_rpc_error(
         root.stub.ListRelationships(graph_pb2.ListRelationshipsRequest(vertex="controllers/x"))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "vertex")
@@ -191,15 +200,15 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
 
 
 async def test_watch_sends_current_edges_then_changes_and_deletions(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2"), relationship_id="one")
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n2"), relationship_id="one")
     async with asyncio.timeout(DEADLINE_S):
         stream = root.stub.WatchRelationships(graph_pb2.WatchRelationshipsRequest(domain="zone-1", types=[SIGNALING]))
         replies = aiter(stream)
         assert (await anext(replies)).changed.id == "one"
         assert (await anext(replies)).bookmark
-        await create(root, between("n2", "n1", MEDIA), relationship_id="two")
-        await create(root, between("n2", "n1"), relationship_id="three")
+        await create_relationship(root, relationship_spec("n2", "n1", MEDIA), relationship_id="two")
+        await create_relationship(root, relationship_spec("n2", "n1"), relationship_id="three")
         assert (await anext(replies)).changed.id == "three"
         await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/one"))
         gone = await anext(replies)
@@ -216,7 +225,7 @@ async def test_watch_sends_current_edges_then_changes_and_deletions(root: Contro
 
 async def test_write_is_forwarded_to_the_master_of_record(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         zone.scripted.up.add("global-control")
         answer = graph_pb2.CreateRelationshipResponse(
             relationship=graph_pb2.Relationship(name="domains/edge-a1/relationships/x")
@@ -236,7 +245,7 @@ async def test_write_is_forwarded_to_the_master_of_record(tmp_path: Path) -> Non
 
 async def test_write_is_rejected_without_a_link_or_autonomy(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)
-        _, info, _ = await refusal(create(zone, spec, domain="edge-a1"))
+        _, info, _ = await expect_rpc_error(create_relationship(zone, spec, domain="edge-a1"))
         assert info.reason == "NOT_MASTER_OF_RECORD"

@@ -6,12 +6,12 @@ from hypothesis import given
 
 from controller.features.graph.traversal import AffectedVertex, find_affected
 from controller.fleet.vertices import Edge
-from tests.unit.controller.features.graph.graphs import edge, inwards, outwards
+from tests.unit.controller.features.graph.graphs import edge, incoming_edges, outgoing_edges
 from tests.unit.controller.features.graph.random_graphs import EDGES
 
 
 def impact(edges: set[Edge], *failing: str, depth: int = 32) -> list[AffectedVertex]:
-    found, truncated = find_affected(set(failing), inwards(edges), outwards(edges), lambda v: True, depth)
+    found, truncated = find_affected(set(failing), incoming_edges(edges), outgoing_edges(edges), lambda v: True, depth)
     assert not truncated
     return found
 
@@ -61,11 +61,11 @@ def test_alternative_path_is_counted() -> None:
 def test_search_respects_depth_and_limit() -> None:
     chain = {edge(f"v{i + 1}", f"v{i}") for i in range(9)}
     assert len(impact(chain, "v0", depth=3)) == 3
-    found, truncated = find_affected({"v0"}, inwards(chain), outwards(chain), lambda v: True, 32, limit=4)
+    found, truncated = find_affected({"v0"}, incoming_edges(chain), outgoing_edges(chain), lambda v: True, 32, limit=4)
     assert (len(found), truncated) == (4, True)
 
 
 def test_search_stops_at_a_vertex_that_does_not_propagate_failure() -> None:
     chain = {edge("node", "child"), edge("child", "parent")}
-    found, _ = find_affected({"parent"}, inwards(chain), outwards(chain), lambda v: v != "child", 32)
+    found, _ = find_affected({"parent"}, incoming_edges(chain), outgoing_edges(chain), lambda v: v != "child", 32)
     assert [each.vertex for each in found] == ["child"]

@@ -17,19 +17,19 @@ from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, controller_below
+from tests.support.fakes.federation_fixture import ROOT, child_controller
 from tests.unit.controller.features.graph.graph_steps import (
     CLUSTER,
     MEDIA,
     MEMBER,
     add_node,
-    between,
-    create,
-    fleet_of,
-    link,
+    create_relationship,
+    create_sample_fleet,
+    relationship_spec,
+    write_link_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone
 
 BYPASS = graph_pb2.EDGE_TYPE_BYPASS
 OK, DEGRADED = graph_pb2.EDGE_HEALTH_STATE_OK, graph_pb2.EDGE_HEALTH_STATE_DEGRADED
@@ -52,7 +52,7 @@ async def health(served: Controller, edge: graph_pb2.Relationship) -> graph_pb2.
 
 
 async def test_graph_contains_domains_controllers_nodes_and_trust_edges(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     reply = await around(root, depth=3)
     assert reply.vertices[0].name == "domains/global"
     kinds = {v.name: graph_pb2.VertexKind.Name(v.kind) for v in reply.vertices}
@@ -75,11 +75,11 @@ async def test_graph_contains_domains_controllers_nodes_and_trust_edges(root: Co
 
 
 async def test_graph_includes_declared_edges_and_can_be_filtered(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2"))
-    await create(root, between("n2", "n3", MEDIA))
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n2"))
+    await create_relationship(root, relationship_spec("n2", "n3", MEDIA))
     member = graph_pb2.RelationshipSpec(from_node="n3", to_domain="cluster-x", type=MEMBER)
-    await create(root, member)
+    await create_relationship(root, member)
     declared = (graph_pb2.EDGE_TYPE_SIGNALING, graph_pb2.EDGE_TYPE_MEDIA, graph_pb2.EDGE_TYPE_MEMBER)
     reply = await around(root, "nodes/n1", depth=3, edge_types=declared)
     assert [(v.name, v.distance) for v in reply.vertices] == [
@@ -96,8 +96,8 @@ async def test_graph_includes_declared_edges_and_can_be_filtered(root: Controlle
 
 
 async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n3"))
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n3"))
     whole = await around(root, depth=5)
     vertices, edges, token = [], [], ""
     while True:
@@ -110,7 +110,7 @@ async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
             break
     assert vertices == list(whole.vertices)
     assert edges == list(whole.edges)
-    code, _, _ = await refusal(around(root, depth=4, page_token=page.next_page_token or "x"))
+    code, _, _ = await expect_rpc_error(around(root, depth=4, page_token=page.next_page_token or "x"))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -128,40 +128,40 @@ async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
     ],
 )
 async def test_invalid_queries_are_rejected(root: Controller, fields: dict[str, Any], field: str) -> None:
-    code, info, _ = await refusal(around(root, **fields))
+    code, info, _ = await expect_rpc_error(around(root, **fields))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_an_unknown_vertex_is_not_found(root: Controller) -> None:
     for vertex in ("nodes/x", "domains/x", "controllers/x", "trust-domains/x"):
-        code, info, _ = await refusal(around(root, vertex))
+        code, info, _ = await expect_rpc_error(around(root, vertex))
         assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, vertex)
 
 
 async def test_edge_health_is_derived_from_both_endpoints(root: Controller) -> None:
-    await fleet_of(root)
-    edge = await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    edge = await create_relationship(root, relationship_spec("n1", "n2"))
     never = await health(root, edge)
     assert (never.state, never.HasField("unreachable_since_time")) == (UNKNOWN, False)
-    await link(root, "n1", "zone-1", "LIVE")
-    await link(root, "n2", "zone-1", "LIVE")
+    await write_link_state(root, "n1", "zone-1", "LIVE")
+    await write_link_state(root, "n2", "zone-1", "LIVE")
     assert (await health(root, edge)).state == OK
-    await link(root, "n2", "zone-1", "DELAYED")
+    await write_link_state(root, "n2", "zone-1", "DELAYED")
     slow = await health(root, edge)
     assert (slow.state, slow.reason) == (DEGRADED, "nodes/n2 is DELAYED")
-    await link(root, "n1", "zone-1", "AUTONOMOUS")
+    await write_link_state(root, "n1", "zone-1", "AUTONOMOUS")
     away = await health(root, edge)
     assert away.state == UNKNOWN
     assert away.unreachable_since_time.ToMilliseconds() == 1_700_000_000_000
-    await link(root, "n2", "zone-1", "DISCONNECTED")
+    await write_link_state(root, "n2", "zone-1", "DISCONNECTED")
     assert (await health(root, edge)).state == DOWN
 
 
 async def test_node_reports_and_isolation_affect_edge_health(root: Controller) -> None:
-    await fleet_of(root)
-    edge = await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    edge = await create_relationship(root, relationship_spec("n1", "n2"))
     for node in ("n1", "n2"):
-        await link(root, node, "zone-1", "LIVE")
+        await write_link_state(root, node, "zone-1", "LIVE")
 
     async def report(value: int) -> None:
         actual = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=value))  # type: ignore[arg-type]
@@ -187,8 +187,8 @@ async def test_node_reports_and_isolation_affect_edge_health(root: Controller) -
 
 
 async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n2"))
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n2"))
     reply = await around(root, "nodes/n1", depth=1, edge_types=[graph_pb2.EDGE_TYPE_SIGNALING])
     assert [(v.name, v.missing) for v in reply.vertices] == [("nodes/n1", False), ("nodes/n2", True)]
@@ -198,10 +198,10 @@ async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Co
 
 
 async def test_relayed_node_is_controlled_through_its_relay(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     await add_node(root, "relay-1", "zone-1", kind=node_pb2.NODE_KIND_RELAY)
-    await link(root, "relay-1", "zone-1", "LIVE")
-    await link(root, "n1", "zone-1", "LIVE", relay="relay-1")
+    await write_link_state(root, "relay-1", "zone-1", "LIVE")
+    await write_link_state(root, "n1", "zone-1", "LIVE", relay="relay-1")
     reply = await around(root, "nodes/relay-1", depth=1, edge_types=[graph_pb2.EDGE_TYPE_CONTROL])
     assert edges_of(reply) == {
         ("nodes/n1", "nodes/relay-1", "CONTROL"),
@@ -219,13 +219,13 @@ async def test_relayed_node_is_controlled_through_its_relay(root: Controller) ->
 
 
 async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative_path(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     await add_node(root, "core", "zone-2")
-    await create(root, between("n1", "core"))
-    await create(root, between("n2", "core"))
-    await create(root, between("n2", "n3"))
-    await create(root, between("n3", "core", MEDIA))
-    await create(root, between("n1", "n3", BYPASS))
+    await create_relationship(root, relationship_spec("n1", "core"))
+    await create_relationship(root, relationship_spec("n2", "core"))
+    await create_relationship(root, relationship_spec("n2", "n3"))
+    await create_relationship(root, relationship_spec("n3", "core", MEDIA))
+    await create_relationship(root, relationship_spec("n1", "n3", BYPASS))
     reply = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core"))
     told = [(i.vertex, graph_pb2.EdgeType.Name(i.edge_type), i.lost, i.remaining, i.bypasses) for i in reply.impacts]
     assert told == [
@@ -240,16 +240,16 @@ async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative
     second = await root.stub.GetImpact(only)
     assert [i.vertex for i in second.impacts] == ["nodes/n2"]
     assert not second.next_page_token
-    code, info, _ = await refusal(
+    code, info, _ = await expect_rpc_error(
         root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_CONTAINS]))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
 
 
 async def test_domain_failure_includes_all_its_members(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n3"))
-    await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n3"))
+    await create_relationship(root, relationship_spec("n1", "n2"))
     reply = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="domains/zone-2"))
     assert [(i.vertex, i.lost, i.remaining) for i in reply.impacts] == [("nodes/n1", False, 1)]
     whole = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="controllers/global-control"))
@@ -257,10 +257,10 @@ async def test_domain_failure_includes_all_its_members(root: Controller) -> None
 
 
 async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) -> None:
-    await fleet_of(root)
-    await create(root, between("n1", "n2"))
-    await create(root, between("n2", "n3", MEDIA))
-    await create(root, between("n1", "n3", BYPASS))
+    await create_sample_fleet(root)
+    await create_relationship(root, relationship_spec("n1", "n2"))
+    await create_relationship(root, relationship_spec("n2", "n3", MEDIA))
+    await create_relationship(root, relationship_spec("n1", "n3", BYPASS))
     request = graph_pb2.FindPathsRequest(
         **{"from": "nodes/n1"},  # type: ignore[arg-type]
         to="nodes/n3",
@@ -271,12 +271,12 @@ async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) 
     request.max_paths = 1
     assert len((await root.stub.FindPaths(request)).paths) == 1
     request.max_paths = 17
-    code, info, _ = await refusal(root.stub.FindPaths(request))
+    code, info, _ = await expect_rpc_error(root.stub.FindPaths(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
 
 
 async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(tmp_path: Path) -> None:
-    async with zone_served(tmp_path, full_autonomy()) as (zone, top):
+    async with serve_zone(tmp_path, full_autonomy()) as (zone, top):
 
         def write(p: Proposal) -> None:
             for aspect, body in (
@@ -289,8 +289,8 @@ async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(t
             p.write(ROOT, "nodes/far", LINK_STATE, live, principal="user:a")
 
         top.submit(write)
-        controller_below(top, "edge-b1-control", "edge-b1")
-        await hand_over(top, zone)
+        child_controller(top, "edge-b1-control", "edge-b1")
+        await replicate_log(top, zone)
         zone.scripted.up.add(top.name)
         reply = await around(zone, "domains/global", depth=2)
         states = {(getattr(e, "from"), e.to): e.health for e in reply.edges}
@@ -313,10 +313,13 @@ async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(t
 
 
 async def test_adjacency_index_reflects_later_writes(root: Controller) -> None:
-    await fleet_of(root)
+    await create_sample_fleet(root)
     signaling = [graph_pb2.EDGE_TYPE_SIGNALING]
     assert not (await around(root, "nodes/n1", edge_types=signaling)).edges
-    made = await asyncio.gather(create(root, between("n1", "n2")), create(root, between("n1", "n3")))
+    made = await asyncio.gather(
+        create_relationship(root, relationship_spec("n1", "n2")),
+        create_relationship(root, relationship_spec("n1", "n3")),
+    )
     assert len((await around(root, "nodes/n1", edge_types=signaling)).edges) == 2
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made[0].name))
     reply = await around(root, "nodes/n1", edge_types=signaling)
@@ -324,10 +327,10 @@ async def test_adjacency_index_reflects_later_writes(root: Controller) -> None:
 
 
 async def test_historical_graph_matches_its_state_at_that_time(root: Controller) -> None:
-    await fleet_of(root)
-    edge = await create(root, between("n1", "n2"))
+    await create_sample_fleet(root)
+    edge = await create_relationship(root, relationship_spec("n1", "n2"))
     for node in ("n1", "n2"):
-        await link(root, node, "zone-1", "LIVE")
+        await write_link_state(root, node, "zone-1", "LIVE")
     before = await around(root, f"domains/{ROOT}", depth=32)
     await root.clock.advance(seconds=0.01)
     then = timestamp(time.time_ns() // 1_000_000)
@@ -342,5 +345,5 @@ async def test_historical_graph_matches_its_state_at_that_time(root: Controller)
     assert list(past.edges) == list(before.edges)
     of_node = await around(root, "nodes/n2", depth=1, as_of_time=then)
     assert ("nodes/n1", "nodes/n2", "SIGNALING") in edges_of(of_node)
-    code, _, _ = await refusal(around(root, "domains/nowhere", as_of_time=then))
+    code, _, _ = await expect_rpc_error(around(root, "domains/nowhere", as_of_time=then))
     assert code is grpc.StatusCode.NOT_FOUND

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from controller.features.graph.traversal import find_neighborhood
 from controller.fleet.vertices import Edge
-from tests.unit.controller.features.graph.graphs import both_ways, edge, outwards
+from tests.unit.controller.features.graph.graphs import both_ways, edge, outgoing_edges
 from tests.unit.controller.features.graph.random_graphs import EDGES
 
 
@@ -25,7 +25,7 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
 
 @given(edges=EDGES, depth=st.integers(0, 6), directed=st.booleans())
 def test_traversal_matches_a_naive_search(edges: set[Edge], depth: int, directed: bool) -> None:
-    found = find_neighborhood("a", (outwards if directed else both_ways)(edges), depth)
+    found = find_neighborhood("a", (outgoing_edges if directed else both_ways)(edges), depth)
     expected = naive_distances(edges, "a", depth, directed=directed)
     assert dict(zip(found.vertices, found.distances, strict=True)) == expected
     assert found.vertices == sorted(expected, key=lambda v: (expected[v], v))

@@ -30,7 +30,7 @@ async def submit(controller: Controller, *decisions: Callable[[Proposal], object
     await controller.replica.journal().submit(decide)
 
 
-def create(proposal: Proposal, node: str) -> None:
+def draft_node(proposal: Proposal, node: str) -> None:
     provisioning = lifecycle_pb2.LifecycleState(phase=LifecycleStage.PROVISIONING.phase)
     for aspect, body in (
         ("existence", facts_pb2.Existence(exists=True)),
@@ -40,23 +40,23 @@ def create(proposal: Proposal, node: str) -> None:
         proposal.write(ROOT, f"nodes/{node}", ASPECTS[aspect], body, principal="user:test")
 
 
-def link(proposal: Proposal, node: str, mode: Any = LIVE) -> None:
+def draft_link_state(proposal: Proposal, node: str, mode: Any = LIVE) -> None:
     state = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
-def report(proposal: Proposal, node: str, health: Any = OK) -> None:
+def draft_report(proposal: Proposal, node: str, health: Any = OK) -> None:
     state = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=health))
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 
-def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
-    create(proposal, node)
-    link(proposal, node)
-    report(proposal, node, health)
+def draft_connected_node(proposal: Proposal, node: str, health: Any = OK) -> None:
+    draft_node(proposal, node)
+    draft_link_state(proposal, node)
+    draft_report(proposal, node, health)
 
 
-def move(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought: Any) -> None:
+def draft_transition(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought: Any) -> None:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
     asked = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
@@ -64,6 +64,6 @@ def move(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought:
     proposal.write(*key, entered, principal="user:alice")
 
 
-def stage(controller: Controller, node: str = "n1") -> LifecycleStage:
+def lifecycle_stage(controller: Controller, node: str = "n1") -> LifecycleStage:
     winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
     return get_lifecycle_stage(winner.body() if winner is not None else None)

@@ -21,9 +21,9 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import create, move, stage, submit
+from tests.unit.controller.features.lifecycle.node_steps import draft_node, draft_transition, lifecycle_stage, submit
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 LIFECYCLE = Key(ROOT, "nodes/n1", aspects.LIFECYCLE)
@@ -35,9 +35,9 @@ EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Controller]:
     """A controller with the node n1, which it decommissions."""
     monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
-    async with root_served(tmp_path) as served:
-        await submit(served, lambda p: create(p, "n1"))
-        await submit(served, lambda p: move(p, "n1", LifecycleTrigger.START_DECOMMISSION))
+    async with serve_root(tmp_path) as served:
+        await submit(served, lambda p: draft_node(p, "n1"))
+        await submit(served, lambda p: draft_transition(p, "n1", LifecycleTrigger.START_DECOMMISSION))
         leader_task = DecommissionReconciler(served.replica)
         task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served
@@ -66,14 +66,14 @@ async def answer(controller: Controller, number: int, state: str, **output: str)
 
 
 def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
-    return lambda p: move(p, "n1", LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, step=step)
+    return lambda p: draft_transition(p, "n1", LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, step=step)
 
 
 async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controller) -> None:
     await answer(controller, 1, "SUCCEEDED")
     await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
-    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
+    await until(lambda: lifecycle_stage(controller) is LifecycleStage.RETIRED)
     reasons = [
         write.body().reason for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
     ]
@@ -87,10 +87,10 @@ async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controlle
 async def test_steps_that_the_node_cannot_run_are_left_to_the_operator(controller: Controller) -> None:
     await answer(controller, 1, "REJECTED")
     await controller.clock.advance(seconds=10)
-    assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
+    assert lifecycle_stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
     assert len(commands(controller)) == 1
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
-    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
+    await until(lambda: lifecycle_stage(controller) is LifecycleStage.RETIRED)
 
 
 async def test_certificates_are_revoked_unless_the_revocation_limit_is_reached(
@@ -102,9 +102,9 @@ async def test_certificates_are_revoked_unless_the_revocation_limit_is_reached(
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 0)
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
     await controller.clock.advance(seconds=10)
-    assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
+    assert lifecycle_stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", room)
-    await until(lambda: stage(controller) is LifecycleStage.RETIRED)
+    await until(lambda: lifecycle_stage(controller) is LifecycleStage.RETIRED)
     revoked = revocations.get_active(ROOT, "revocations/identity-node-n1")
     assert revoked is not None
     assert revoked.reason == "the node is decommissioned"

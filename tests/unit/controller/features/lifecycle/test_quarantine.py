@@ -19,9 +19,15 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.support.builders.components import app, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import appear, move, report, stage, submit
+from tests.unit.controller.features.lifecycle.node_steps import (
+    draft_connected_node,
+    draft_report,
+    draft_transition,
+    lifecycle_stage,
+    submit,
+)
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
@@ -32,7 +38,7 @@ LATE = timedelta(hours=1)
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with the reconciler under test."""
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         leader_task = QuarantineReconciler(served.replica)
         task = asyncio.create_task(leader_task.run(served.replica.journal()))
         yield served
@@ -53,10 +59,10 @@ async def rule(controller: Controller, **rules: Any) -> None:
 
 def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_OK) -> None:
     """Puts a node in service that reports a health."""
-    appear(proposal, node)
+    draft_connected_node(proposal, node)
     for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
-        move(proposal, node, transition)
-    report(proposal, node, health)
+        draft_transition(proposal, node, transition)
+    draft_report(proposal, node, health)
 
 
 def drift(proposal: Proposal, node: str) -> None:
@@ -70,8 +76,8 @@ def drift(proposal: Proposal, node: str) -> None:
 async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED), partial(serve, node="n2"))
     await rule(controller, failed_after=SOON)
-    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
-    assert stage(controller, "n2") is LifecycleStage.ACTIVE
+    await until(lambda: lifecycle_stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    assert lifecycle_stage(controller, "n2") is LifecycleStage.ACTIVE
     entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(controller.replica.state, ROOT, "nodes/n1")
     assert entered.reason == "health FAILED for 0.1 s"
     assert entered.exit_condition == "the node's health is OK"
@@ -87,9 +93,9 @@ async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controll
     await submit(controller, partial(serve, node="n1"), partial(drift, node="n1"))
     await rule(controller, drift_score=6, drift_after=SOON)
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is LifecycleStage.ACTIVE
+    assert lifecycle_stage(controller, "n1") is LifecycleStage.ACTIVE
     await rule(controller, drift_score=5, drift_after=SOON)
-    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    await until(lambda: lifecycle_stage(controller, "n1") is LifecycleStage.QUARANTINED)
 
 
 async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(controller: Controller) -> None:
@@ -97,16 +103,16 @@ async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(contro
     await controller.clock.advance(seconds=10)
     await rule(controller, drift_score=1, failed_after=LATE)
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is LifecycleStage.ACTIVE
+    assert lifecycle_stage(controller, "n1") is LifecycleStage.ACTIVE
 
 
 async def test_released_node_is_quarantined_again_only_by_new_reports(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
-    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    await until(lambda: lifecycle_stage(controller, "n1") is LifecycleStage.QUARANTINED)
     release = LifecycleTrigger.RELEASE_FROM_QUARANTINE
-    await submit(controller, lambda p: move(p, "n1", release))
+    await submit(controller, lambda p: draft_transition(p, "n1", release))
     await controller.clock.advance(seconds=10)
-    assert stage(controller, "n1") is LifecycleStage.ACTIVE
-    await submit(controller, lambda p: report(p, "n1", FAILED))
-    await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
+    assert lifecycle_stage(controller, "n1") is LifecycleStage.ACTIVE
+    await submit(controller, lambda p: draft_report(p, "n1", FAILED))
+    await until(lambda: lifecycle_stage(controller, "n1") is LifecycleStage.QUARANTINED)

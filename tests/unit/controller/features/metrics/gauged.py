@@ -26,7 +26,7 @@ FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 
 
 
 @contextlib.asynccontextmanager
-async def gauging(
+async def record_gauges(
     root: Controller, directory: Path, certificates: Sequence[CertificateSignal] = ()
 ) -> AsyncIterator[RecordingTelemetry]:
     """Gauges a controller."""

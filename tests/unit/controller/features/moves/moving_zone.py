@@ -24,7 +24,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, TreeController
+from tests.unit.controller.linked_federation import ControllerTree, TreeController
 from tools.lab.waiting import DEADLINE_S, until
 
 MODULES = (
@@ -42,39 +42,39 @@ MODULES = (
 MOVE = {"domain": "zone", "parent": "b", "successor": "zone-b"}
 
 
-async def call(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
+async def call_rpc(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
     kind = next(getattr(m, f"{method}Request") for m in MODULES if hasattr(m, f"{method}Request"))
     metadata = (("souverix-principal", user),) if user else PRINCIPAL
     return await getattr(place.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
 
 
-async def refusal(place: Controller, method: str, user: str = "", **fields: Any) -> str:
+async def rpc_error_text(place: Controller, method: str, user: str = "", **fields: Any) -> str:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await call(place, method, user, **fields)
+        await call_rpc(place, method, user, **fields)
     return f"{refused.value.code().name}: {refused.value.details()}"
 
 
-async def move_when(root: Controller, said: str) -> move_pb2.Move:
+async def wait_for_move(root: Controller, said: str) -> move_pb2.Move:
     """Waits until the move of the zone is in a phase, or waits for something."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             with root.replica.changes.subscribe() as commits:
-                move: move_pb2.Move = (await call(root, "GetMove", domain="zone")).move
+                move: move_pb2.Move = (await call_rpc(root, "GetMove", domain="zone")).move
                 if said in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
                     return move
                 await commits.next(timeout_s=0.2)
 
 
-async def in_sync(root: Controller, domain: str) -> None:
+async def wait_until_in_sync(root: Controller, domain: str) -> None:
     await until(lambda: get_current_freshness(root.replica).is_reachable(domain), f"the link of {domain}")
 
 
-async def stopped_for_the_switch(zone: Controller) -> None:
+async def wait_until_stopped_for_switch(zone: Controller) -> None:
     assert isinstance(await asyncio.wait_for(asyncio.shield(zone.host.failure), DEADLINE_S), DomainMoved)
     await zone.stop()
 
 
-async def start_successor(tree: Tree, former: str = "zone") -> Controller:
+async def start_successor(tree: ControllerTree, former: str = "zone") -> Controller:
     """Does what the process of a controller does when its replica has ended with `DomainMoved`."""
     config = complete_switch(tree[former].config)
     successor = tree.places[config.controller.domain] = TreeController(config, tree[former].signer)
@@ -82,15 +82,15 @@ async def start_successor(tree: Tree, former: str = "zone") -> Controller:
     return successor
 
 
-async def moved(tree: Tree) -> Controller:
+async def move_zone(tree: ControllerTree) -> Controller:
     """Moves the zone, and returns its successor."""
-    await call(tree["global"], "StartMove", **MOVE)
-    await stopped_for_the_switch(tree["zone"])
+    await call_rpc(tree["global"], "StartMove", **MOVE)
+    await wait_until_stopped_for_switch(tree["zone"])
     successor = await start_successor(tree)
-    await move_when(tree["global"], "DONE")
+    await wait_for_move(tree["global"], "DONE")
     return successor
 
 
-async def closed(root: Controller) -> None:
+async def wait_until_move_closed(root: Controller) -> None:
     """Waits until no former parent can write for a successor."""
     await until(lambda: not any(m.open_writers for m in get_known_moves(root.state)), "the ends")

@@ -18,21 +18,27 @@ from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 from tests.support.builders.components import app
-from tests.unit.controller.features.moves.moving_zone import call, closed, move_when, moved, refusal
+from tests.unit.controller.features.moves.moving_zone import (
+    call_rpc,
+    move_zone,
+    rpc_error_text,
+    wait_for_move,
+    wait_until_move_closed,
+)
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
 
 OWN, DESIRED = Key("zone", "policies/own", POLICY), Key("zone", "nodes/n1", DESIRED_STATE)
 
 
 @pytest.fixture
-async def unconfirmed(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> Tree:
+async def unconfirmed_move(tree: ControllerTree, monkeypatch: pytest.MonkeyPatch) -> ControllerTree:
     """The zone has moved. Region a does not confirm that."""
     monkeypatch.setattr(moves, "must_report_cutoff", lambda *_: False)
-    await moved(tree)
+    await move_zone(tree)
     return tree
 
 
@@ -55,14 +61,14 @@ def is_copied(root: Controller, version: str) -> list[bool]:
 async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: bool = True) -> str:
     """Lets time pass until there are items of a kind, or none. Returns their causes."""
     for _ in range(60):
-        items = (await call(root, "ListAttentionItems")).items
+        items = (await call_rpc(root, "ListAttentionItems")).items
         if bool(found := [each.cause for each in items if each.kind == kind]) == shown:
             return " ".join(found)
         await root.clock.advance(seconds=1)
     raise AssertionError(items)
 
 
-async def assert_shut_out(tree: Tree) -> None:
+async def assert_shut_out(tree: ControllerTree) -> None:
     root = tree["global"]
     await write_versions(tree["a"], "forged")
     await until(lambda: root.body(*OWN).version == "forged", "the writes at the root")
@@ -76,51 +82,55 @@ def writers_in(root: Controller, action: str) -> set[str]:
     return {each.details["writers"] for each in records if each.action == action}
 
 
-async def test_copying_stops_once_the_former_parent_confirms_the_move(tree: Tree) -> None:
-    await moved(tree)
-    await closed(tree["global"])
+async def test_copying_stops_once_the_former_parent_confirms_the_move(tree: ControllerTree) -> None:
+    await move_zone(tree)
+    await wait_until_move_closed(tree["global"])
     await assert_shut_out(tree)
     assert writers_in(tree["global"], "move.writers_ended") == {"a-control"}
 
 
 async def test_unconfirmed_former_parent_is_reported_and_copied_from_until_the_move_closes(
-    unconfirmed: Tree, monkeypatch: pytest.MonkeyPatch
+    unconfirmed_move: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    root, kind = unconfirmed["global"], attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED
+    root, kind = unconfirmed_move["global"], attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED
     monkeypatch.setattr(move_probes, "CONFIRM_WITHIN_MS", 0)
-    await write_versions(unconfirmed["a"], "late")
+    await write_versions(unconfirmed_move["a"], "late")
     await until(lambda: all(is_copied(root, "late")), "the late copies")
     assert writers_in(root, "move.late_writes_copied") == {"a-control"}
-    assert (await move_when(root, "DONE")).open_writers == ["a-control"]
+    assert (await wait_for_move(root, "DONE")).open_writers == ["a-control"]
     assert "writes by a-control in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
-    assert "a-control may still write" in await refusal(root, "StartMove", **again)
-    assert "coordinated by global-control" in await refusal(unconfirmed["a"], "CloseMove", domain="zone")
+    assert "a-control may still write" in await rpc_error_text(root, "StartMove", **again)
+    assert "coordinated by global-control" in await rpc_error_text(unconfirmed_move["a"], "CloseMove", domain="zone")
 
-    assert not (await call(root, "CloseMove", domain="zone")).move.open_writers
+    assert not (await call_rpc(root, "CloseMove", domain="zone")).move.open_writers
     await causes(root, kind, shown=False)
-    await assert_shut_out(unconfirmed)
+    await assert_shut_out(unconfirmed_move)
 
 
-async def test_a_former_parent_that_is_retired_need_not_confirm(unconfirmed: Tree) -> None:
-    root = unconfirmed["global"]
-    await call(root, "RetireDomain", name="domains/a", reason="closed", force=True)
-    await closed(root)
+async def test_a_former_parent_that_is_retired_need_not_confirm(unconfirmed_move: ControllerTree) -> None:
+    root = unconfirmed_move["global"]
+    await call_rpc(root, "RetireDomain", name="domains/a", reason="closed", force=True)
+    await wait_until_move_closed(root)
 
 
-async def test_late_compromise_report_from_the_former_parent_reaches_the_successor(unconfirmed: Tree) -> None:
-    root, now = unconfirmed["global"], datetime.now(UTC)
-    top = authority_below(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
+async def test_late_compromise_report_from_the_former_parent_reaches_the_successor(
+    unconfirmed_move: ControllerTree,
+) -> None:
+    root, now = unconfirmed_move["global"], datetime.now(UTC)
+    top = create_child_ca(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
     key = new_tls_key().public_key()
     zone, successor = (
         CertificateAuthority(domain=each, certificates=[to_der(top.issue_ca(key, each, now))])
         for each in ("zone", "zone-b")
     )
     await root.write(trust_key("zone-b"), successor)
-    await unconfirmed["a"].write(trust_key("zone"), phases.start_ca_rotation(DomainTrust.parse(zone), "r1", 2000, 1000))
+    await unconfirmed_move["a"].write(
+        trust_key("zone"), phases.start_ca_rotation(DomainTrust.parse(zone), "r1", 2000, 1000)
+    )
 
     def withdrawn() -> list[int | None]:
-        trust = read_domain_trust(unconfirmed["zone-b"].state, "zone-b")
+        trust = read_domain_trust(unconfirmed_move["zone-b"].state, "zone-b")
         return [each.compromised_ms for each in trust.withdrawn.values()] if trust and trust.is_rotating else []
 
     await until(lambda: withdrawn() == [1000], "the theft at the successor")

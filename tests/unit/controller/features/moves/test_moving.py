@@ -26,23 +26,23 @@ from souverix.v1 import access_pb2, connectivity_pb2, enrollment_pb2, move_pb2, 
 from tests.support.builders.components import app
 from tests.unit.controller.features.moves.moving_zone import (
     MOVE,
-    call,
-    closed,
-    in_sync,
-    move_when,
-    moved,
-    refusal,
+    call_rpc,
+    move_zone,
+    rpc_error_text,
     start_successor,
-    stopped_for_the_switch,
+    wait_for_move,
+    wait_until_in_sync,
+    wait_until_move_closed,
+    wait_until_stopped_for_switch,
 )
 from tests.unit.controller.harness import PRINCIPAL
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import DEADLINE_S, until
 
 
-async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> None:
+async def test_move_preserves_acknowledged_writes_and_history(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]
-    await call(root, "StartMove", **MOVE)
+    await call_rpc(root, "StartMove", **MOVE)
     acknowledged = ["own"]
     with suppress(grpc.aio.AioRpcError):  # Until the zone has stopped writing.
         for number in range(200):
@@ -50,9 +50,9 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
             acknowledged.append(policy)
             await zone.clock.advance(seconds=0.005)
     assert 1 < len(acknowledged) < 200
-    await stopped_for_the_switch(zone)
+    await wait_until_stopped_for_switch(zone)
     successor = await start_successor(tree)
-    await move_when(root, "DONE")
+    await wait_for_move(root, "DONE")
 
     assert successor.state.authority.get_path("zone-b") == ("global", "b", "zone-b")
     assert successor.state.authority.get_path("a") is None
@@ -64,42 +64,42 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> Non
     await until(lambda: successor.replica.is_leader, "the successor's leader")
     reply = await successor.create_policy("zone-b", "after", durable_at="global")
     assert list(reply.receipt.durable_at) == ["zone-b", "b", "global"]
-    assert not (await call(root, "GetDomain", name="domains/zone-b")).domain.conflicted_aspects
-    assert (await call(root, "GetDomain", name="domains/zone")).domain.retirement.successor == "zone-b"
-    events = (await call(root, "ListEvents", node="n1", kinds=["EVENT_KIND_RECORD"])).events
+    assert not (await call_rpc(root, "GetDomain", name="domains/zone-b")).domain.conflicted_aspects
+    assert (await call_rpc(root, "GetDomain", name="domains/zone")).domain.retirement.successor == "zone-b"
+    events = (await call_rpc(root, "ListEvents", node="n1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"zone", "zone-b"}
-    assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
+    assert (await call_rpc(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 
 
-async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions(tree: Tree) -> None:
+async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions(tree: ControllerTree) -> None:
     root, domains = tree["global"], ("a", "b", "zone")
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
-        await call(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
+        await call_rpc(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
     runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
     await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
-    await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
+    await call_rpc(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {"app"} == {"a", "zone"}
-    await call(root, "StartMove", **MOVE)
-    await stopped_for_the_switch(tree["zone"])
+    await call_rpc(root, "StartMove", **MOVE)
+    await wait_until_stopped_for_switch(tree["zone"])
     successor = await start_successor(tree)
-    await move_when(root, "DONE")
+    await wait_for_move(root, "DONE")
     assert set(DesiredStates(successor.state).resolve_spec("zone-b", "n9").components) - {"app"} == {"b", "zone"}
 
 
-async def test_site_can_move_twice_including_directly_under_the_coordinator(tree: Tree) -> None:
+async def test_site_can_move_twice_including_directly_under_the_coordinator(tree: ControllerTree) -> None:
     root = tree["global"]
     release = {"kind": 5, "component": "app", "version": "2.0", "digest": f"sha256:{'a' * 64}"}
-    await call(tree["zone"], "CreateArtifact", domain="zone", artifact_id="app", spec=release)
-    await call(root, "StartMove", **MOVE)
-    await stopped_for_the_switch(tree["zone"])
+    await call_rpc(tree["zone"], "CreateArtifact", domain="zone", artifact_id="app", spec=release)
+    await call_rpc(root, "StartMove", **MOVE)
+    await wait_until_stopped_for_switch(tree["zone"])
     successor = await start_successor(tree)
-    await move_when(root, "DONE")
+    await wait_for_move(root, "DONE")
     await successor.create_policy("zone-b", "between", durable_at="global")
-    await in_sync(root, "zone-b")
-    await closed(root)
-    await call(root, "StartMove", domain="zone-b", parent="global", successor="zone-c")
-    await stopped_for_the_switch(successor)
+    await wait_until_in_sync(root, "zone-b")
+    await wait_until_move_closed(root)
+    await call_rpc(root, "StartMove", domain="zone-b", parent="global", successor="zone-c")
+    await wait_until_stopped_for_switch(successor)
     last = await start_successor(tree, "zone-b")
     await until(lambda: "zone-b" in root.state.authority.retired, "the end of the second move")
     assert last.knows("zone-c", "own")
@@ -110,11 +110,11 @@ async def test_site_can_move_twice_including_directly_under_the_coordinator(tree
 
 
 async def test_switch_completes_on_restart_after_a_crash_at_any_step(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
+    tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone = tree["zone"]
-    await call(tree["global"], "StartMove", **MOVE)
-    await stopped_for_the_switch(zone)
+    await call_rpc(tree["global"], "StartMove", **MOVE)
+    await wait_until_stopped_for_switch(zone)
 
     def crash(directory: Path) -> None:
         raise OSError("power cut")
@@ -129,80 +129,80 @@ async def test_switch_completes_on_restart_after_a_crash_at_any_step(
     assert crashes > 1
     zone.config = apply_moves(zone.config)
     assert (await start_successor(tree)).name == "zone-b-control"
-    await move_when(tree["global"], "DONE")
+    await wait_for_move(tree["global"], "DONE")
     assert (zone.directory / "former" / "zone" / "log.sqlite").exists()
 
 
-async def test_dry_run_reports_node_changes_and_writes_nothing(tree: Tree) -> None:
+async def test_dry_run_reports_node_changes_and_writes_nothing(tree: ControllerTree) -> None:
     root = tree["global"]
     for region, version in (("a", "1.0"), ("b", "2.0")):
         if region == "a":
             await tree["a"].create_policy("a", "base")
         policy = {"name": f"domains/{region}/policies/base", "spec": {"components": app(version)}}
-        await call(tree[region], "UpdatePolicy", policy=policy)
+        await call_rpc(tree[region], "UpdatePolicy", policy=policy)
         await tree[region].create_policy(region, "other", durable_at="global")
-    reply = await call(root, "StartMove", validate_only=True, **MOVE)
+    reply = await call_rpc(root, "StartMove", validate_only=True, **MOVE)
     assert reply.node_count == 1
     assert reply.effects[:3] == [
         "components.app.target_version changes (1.0 -> 2.0) for 1 node: n1",
         "no longer inherited from a: policies base, other",
         "newly inherited from b: policies base, other",
     ]
-    assert "NOT_FOUND" in await refusal(root, "GetMove", domain="zone")
+    assert "NOT_FOUND" in await rpc_error_text(root, "GetMove", domain="zone")
 
     domain = {"name": "domains/global", "spec": {"requires_approval": True}}
-    await call(root, "UpdateDomain", domain=domain)
-    assert "requires approval" in await refusal(root, "StartMove", **MOVE)
+    await call_rpc(root, "UpdateDomain", domain=domain)
+    assert "requires approval" in await rpc_error_text(root, "StartMove", **MOVE)
     await root.write(Key("zone", "nodes/n1", DESIRED_STATE), node_pb2.DesiredState(components=app("1.0")))
-    await call(root, "StartMove", validate_only=True, **MOVE)
+    await call_rpc(root, "StartMove", validate_only=True, **MOVE)
 
 
-async def test_policies_keep_their_revisions_under_a_parent_that_requires_approval(tree: Tree) -> None:
+async def test_policies_keep_their_revisions_under_a_parent_that_requires_approval(tree: ControllerTree) -> None:
     domain = {"name": "domains/b", "spec": {"requires_approval": True}}
-    await call(tree["b"], "UpdateDomain", domain=domain, durable_at="global")
+    await call_rpc(tree["b"], "UpdateDomain", domain=domain, durable_at="global")
     await tree["b"].clock.advance(seconds=1)
     created = await tree["zone"].create_policy("zone", "later", durable_at="global")
-    successor = await moved(tree)
-    policy = (await call(successor, "GetPolicy", name="domains/zone-b/policies/later")).policy
+    successor = await move_zone(tree)
+    policy = (await call_rpc(successor, "GetPolicy", name="domains/zone-b/policies/later")).policy
     assert policy.stable_revision == created.policy.latest_revision
 
 
-async def test_a_move_does_not_release_revisions_that_await_approval(tree: Tree) -> None:
+async def test_a_move_does_not_release_revisions_that_await_approval(tree: ControllerTree) -> None:
     domain = {"name": "domains/a", "spec": {"requires_approval": True}}
-    await call(tree["a"], "UpdateDomain", domain=domain, durable_at="global")
+    await call_rpc(tree["a"], "UpdateDomain", domain=domain, durable_at="global")
     await tree["global"].clock.advance(seconds=1)
     await tree["zone"].create_policy("zone", "waiting", durable_at="global")
-    successor = await moved(tree)
-    policy = (await call(successor, "GetPolicy", name="domains/zone-b/policies/waiting")).policy
+    successor = await move_zone(tree)
+    policy = (await call_rpc(successor, "GetPolicy", name="domains/zone-b/policies/waiting")).policy
     assert (policy.awaits_approval, policy.current_revision) == (True, "")
 
 
-async def test_lossy_move_is_rejected_with_all_blockers(tree: Tree) -> None:
+async def test_lossy_move_is_rejected_with_all_blockers(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]
-    assert "a controller upstream of both" in await refusal(tree["a"], "StartMove", **MOVE)
-    assert "ALREADY_EXISTS" in await refusal(root, "StartMove", **MOVE | {"successor": "a"})
-    assert "current parent of zone" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
-    await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
-    await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
+    assert "a controller upstream of both" in await rpc_error_text(tree["a"], "StartMove", **MOVE)
+    assert "ALREADY_EXISTS" in await rpc_error_text(root, "StartMove", **MOVE | {"successor": "a"})
+    assert "current parent of zone" in await rpc_error_text(root, "StartMove", **MOVE | {"parent": "a"})
+    await call_rpc(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
+    await call_rpc(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
     spec = {"components": app("2"), "strategy": {"max_unavailable": 1}}
-    await call(zone, "CreatePolicy", domain="zone", policy_id="r", spec=spec, durable_at="global")
+    await call_rpc(zone, "CreatePolicy", domain="zone", policy_id="r", spec=spec, durable_at="global")
     await zone.clock.advance(seconds=5)
     await zone.stop()
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
     await tree["a"].create_policy("a", "later", durable_at="global")
-    said = await refusal(root, "StartMove", **MOVE)
+    said = await rpc_error_text(root, "StartMove", **MOVE)
     for reason in ("child domains rack", "unfinished commands", "zone/r would be lost"):
         assert reason in said
 
 
-async def test_a_zone_that_is_not_in_sync_does_not_move(tree: Tree) -> None:
+async def test_a_zone_that_is_not_in_sync_does_not_move(tree: ControllerTree) -> None:
     await tree["b"].stop()
     await until(lambda: not tree["global"].links.link_up("b-control"), "the end of the link")
-    assert "of b is not in sync" in await refusal(tree["global"], "StartMove", **MOVE)
+    assert "of b is not in sync" in await rpc_error_text(tree["global"], "StartMove", **MOVE)
 
 
 async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cancel_the_move(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
+    tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def nowhere(self: ReplicaDirectory) -> replica_pb2.ReplicaAddresses:
         return replica_pb2.ReplicaAddresses(controllers=["127.0.0.1:1"])
@@ -210,18 +210,18 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
     root = tree["global"]
     with monkeypatch.context() as patched:
         patched.setattr(ReplicaDirectory, "addresses", nowhere)
-        await call(root, "StartMove", **MOVE)
-        await move_when(root, "but it cannot reach b-control")
+        await call_rpc(root, "StartMove", **MOVE)
+        await wait_for_move(root, "but it cannot reach b-control")
     await tree["zone"].create_policy("zone", "meanwhile", durable_at="global")
     other = MOVE | {"successor": "zone-x"}
-    assert "wait for that move to finish, or cancel it" in await refusal(root, "StartMove", **other)
-    await call(root, "CancelMove", domain="zone")
+    assert "wait for that move to finish, or cancel it" in await rpc_error_text(root, "StartMove", **other)
+    await call_rpc(root, "CancelMove", domain="zone")
 
     # The zone holds a certificate for the path of the successor. So nobody else gets that id.
     region = tree["b"]
     await until(lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end")
     for place in (root, region):
-        taken = await refusal(place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain})
+        taken = await rpc_error_text(place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain})
         assert "is permanently reserved for the successor of zone" in taken
         token = enrollment_pb2.CreateJoinTokenRequest(
             domain="b", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone-b"}
@@ -229,12 +229,14 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
         with pytest.raises(grpc.aio.AioRpcError, match="successor of zone"):
             await place.stub.CreateJoinToken(token, metadata=PRINCIPAL)
 
-    await call(root, "StartMove", **MOVE)
-    await move_when(root, "COPIED")
-    assert "only before its successor domain zone-b is created" in await refusal(root, "CancelMove", domain="zone")
+    await call_rpc(root, "StartMove", **MOVE)
+    await wait_for_move(root, "COPIED")
+    assert "only before its successor domain zone-b is created" in await rpc_error_text(
+        root, "CancelMove", domain="zone"
+    )
 
 
-async def test_permissions_in_both_regions_are_not_sufficient(tree: Tree) -> None:
+async def test_permissions_in_both_regions_are_not_sufficient(tree: ControllerTree) -> None:
     root = tree["global"]
     for domain, member in (("a", "user:ann"), ("a", "user:bea"), ("b", "user:bea")):
         request = access_pb2.CreateRoleBindingRequest(
@@ -242,12 +244,14 @@ async def test_permissions_in_both_regions_are_not_sufficient(tree: Tree) -> Non
         )
         await root.stub.CreateRoleBinding(request, metadata=PRINCIPAL, timeout=DEADLINE_S)
     root.replica.authorizer.enforced = True
-    assert "or you do not have permission to read it" in await refusal(root, "StartMove", "user:ann", **MOVE)
-    assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)
+    assert "or you do not have permission to read it" in await rpc_error_text(root, "StartMove", "user:ann", **MOVE)
+    assert "PERMISSION_DENIED" in await rpc_error_text(root, "StartMove", "user:bea", **MOVE)
 
 
 @pytest.mark.parametrize("phase", [move_pb2.MOVE_PHASE_CANCELLED, move_pb2.MOVE_PHASE_ORDERED])
-async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(tree: Tree, phase: move_pb2.MovePhase) -> None:
+async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(
+    tree: ControllerTree, phase: move_pb2.MovePhase
+) -> None:
     root, region = tree["global"], tree["a"]
     for successor in ("zone-b", "wanted"):
         made_up = DomainMove(
@@ -261,12 +265,12 @@ async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(tree: T
         )
         await region.write(move_key("zone", made_up), made_up)
     await until(lambda: len(get_known_moves(root.state)) == 2, "the facts at the root")
-    await call(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
-    await call(root, "StartMove", **MOVE)
-    assert (await move_when(root, "COPIED")).controller == root.name
+    await call_rpc(root, "CreateDomain", domain_id="wanted", spec={"parent": "global"})
+    await call_rpc(root, "StartMove", **MOVE)
+    assert (await wait_for_move(root, "COPIED")).controller == root.name
 
 
-async def test_zone_cannot_move_while_a_site_is_moving_under_it(tree: Tree) -> None:
+async def test_zone_cannot_move_while_a_site_is_moving_under_it(tree: ControllerTree) -> None:
     root, region, zone = tree["global"], tree["a"], tree["zone"]
     arriving = DomainMove(
         domain="zone",
@@ -279,11 +283,11 @@ async def test_zone_cannot_move_while_a_site_is_moving_under_it(tree: Tree) -> N
     )
     await region.write(move_key("zone", arriving), arriving)
     await until(lambda: read_reply(zone.state, arriving, "zone").HasField("offer"), "the offer")
-    await call(root, "StartMove", **MOVE)
-    await move_when(root, "but x is being moved under zone")
+    await call_rpc(root, "StartMove", **MOVE)
+    await wait_for_move(root, "but x is being moved under zone")
 
 
-async def test_long_error_from_another_controller_is_truncated(tree: Tree) -> None:
+async def test_long_error_from_another_controller_is_truncated(tree: ControllerTree) -> None:
     root = tree["global"]
     move = DomainMove(source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED)
     await tree["b"].write(reply_key("b", move), MoveReply(order_id=1, problem="x" * 100_000))
@@ -291,17 +295,17 @@ async def test_long_error_from_another_controller_is_truncated(tree: Tree) -> No
     assert 100 < build_move_message(root.state, move).waiting_for.count("x") < 1024
 
 
-async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(tree: Tree) -> None:
+async def test_a_node_is_not_live_and_is_awaited_until_it_connects_to_the_successor(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await zone.write(Key("zone", "nodes/n1", LINK_STATE), live)
     for node, certificate in (("n1", b"der"), ("not-approved", b"")):
         record = EnrollmentRecord(kind=enrollment_pb2.ENROLLMENT_KIND_NODE, certificate=certificate)
         await zone.write(Key("zone", f"enrollments/{node}", ENROLLMENT), record)
-    successor = await moved(tree)
-    link = (await call(successor, "GetNode", name="nodes/n1")).node.connectivity.link
+    successor = await move_zone(tree)
+    link = (await call_rpc(successor, "GetNode", name="nodes/n1")).node.connectivity.link
     assert (link.mode, link.reason) == (connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, "moved")
-    assert (await move_when(root, "DONE")).absent_nodes == ["n1"]
+    assert (await wait_for_move(root, "DONE")).absent_nodes == ["n1"]
     await successor.write(Key("zone-b", "nodes/n1", TRUST_CHAIN), TRUST_CHAIN.message())
     await successor.create_policy("zone-b", "after", durable_at="global")
-    assert (await move_when(root, "DONE")).absent_nodes == []
+    assert (await wait_for_move(root, "DONE")).absent_nodes == []

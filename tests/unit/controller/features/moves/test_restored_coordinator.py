@@ -17,12 +17,12 @@ from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import NodeSpec
 from tests.simulation.attention import confirm_membership
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.federation.moving_site import NODE, Site
+from tests.unit.federation.moving_site import NODE, MovingSite
 
 SPEC = NodeSpec(display_name="late")
 
 
-class RestoredSite(Site):
+class RestoredSite(MovingSite):
     """The region wrote two node specs. The restored root has recovered only the first."""
 
     def __init__(self) -> None:

@@ -23,8 +23,8 @@ from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import running_app
 from tests.support.examples import examples
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.readmodel.column_checks import Follower, contents
-from tests.unit.controller.readmodel.fleets import CutOff, twins
+from tests.unit.controller.readmodel.column_checks import Follower, column_contents
+from tests.unit.controller.readmodel.fleets import PartitionedFreshness, twins
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 TABLE = {name: source for name, source in NODES.columns.items() if not isinstance(name, Wide)}
@@ -72,9 +72,9 @@ def test_basic_view_has_the_same_values_and_table_as_the_full_view(seed: int, is
     now_ms = fleet.controller.now_ms
     unknown = {"edge-a1": now_ms - DAY_MS} if is_cut_off else {}
     whole = twins(follower.state, now_ms, unknown)
-    summaries = contents(follower.live.columns)
+    summaries = column_contents(follower.live.columns)
     assert summaries.keys() == whole.keys()
-    freshness = CutOff(follower.state, now_ms, unknown)
+    freshness = PartitionedFreshness(follower.state, now_ms, unknown)
     for node_id, summary in summaries.items():
         assert summary is not None
         if can_fill_basic_view(summary, freshness):

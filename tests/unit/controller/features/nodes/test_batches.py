@@ -14,7 +14,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_zone
 
 
 def creations(count: int, **fields: object) -> list[node_pb2.CreateNodeRequest]:
@@ -95,7 +95,7 @@ async def test_client_request_id_cannot_collide_with_a_batch_item_id(root: Contr
     single.request_id = "b-1/n0"
     assert not (await root.stub.UpdateNode(single)).receipt.repeated_request
     single.request_id = item_request_id("b-1", "n0")
-    code, _, _ = await refusal(root.stub.UpdateNode(single))
+    code, _, _ = await expect_rpc_error(root.stub.UpdateNode(single))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -129,7 +129,9 @@ async def test_retried_batch_generates_the_same_ids(root: Controller) -> None:
 
 async def test_empty_oversized_or_duplicate_node_batch_is_rejected(root: Controller) -> None:
     for items in ([], creations(MAX_ITEMS + 1), [*creations(2), *creations(1)]):
-        code, info, _ = await refusal(root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items)))
+        code, info, _ = await expect_rpc_error(
+            root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
+        )
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert info.metadata["field"].startswith("items")
     assert not list(root.replica.state.iter_subjects("global", "nodes"))
@@ -154,7 +156,7 @@ async def test_item_with_a_batch_level_field_is_rejected(root: Controller, field
 
     assert [r.status.code for r in reply.results] == [code_pb2.INVALID_ARGUMENT, code_pb2.OK]
     assert next(iter(field)) in reply.results[0].status.message
-    code, _, _ = await refusal(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n0")))
+    code, _, _ = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n0")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -168,7 +170,7 @@ async def test_large_items_are_split_into_submissions_that_fit_the_log(root: Con
 
 async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True)
-    async with zone_served(tmp_path, autonomy) as (zone, _):
+    async with serve_zone(tmp_path, autonomy) as (zone, _):
         mine = node_pb2.CreateNodeRequest(node_id="n0")
         other = node_pb2.CreateNodeRequest(node_id="n1", domain="global")
         request = node_pb2.BatchCreateNodesRequest(items=[other, mine], request_id="b-1")
@@ -191,7 +193,7 @@ async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(
 
 async def test_autonomy_is_checked_per_item(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_deploy_versions=True)
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         await zone.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(2)))
         items = declarations(2, "v1")
         items[1].node.desired_state.policy = "p1"

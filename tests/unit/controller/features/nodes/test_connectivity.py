@@ -13,7 +13,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, root_served, zone_served
+from tests.unit.controller.single_controllers import replicate_log, serve_root, serve_zone
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
@@ -35,7 +35,7 @@ def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> 
 
 
 async def test_history_contains_every_transition_even_within_one_commit(tmp_path: Path) -> None:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
 
         def flap(proposal: Proposal) -> None:
             write_node(proposal, ROOT)
@@ -51,10 +51,10 @@ async def test_history_contains_every_transition_even_within_one_commit(tmp_path
 
 
 async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_live(tmp_path: Path) -> None:
-    async with zone_served(tmp_path, full_autonomy()) as (served, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (served, root):
         root.submit(lambda p: write_node(p, ROOT))
         root.submit(lambda p: write_link(p, ROOT, LIVE))
-        await hand_over(root, served)
+        await replicate_log(root, served)
         served.scripted.up.add(root.name)
         get = node_pb2.GetNodeRequest(name="nodes/n1")
         known = (await served.stub.GetNode(get)).node.connectivity

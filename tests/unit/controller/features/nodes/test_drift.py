@@ -14,7 +14,7 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 IN_SPEC = drift_pb2.DRIFT_STATE_IN_SPEC
 UNKNOWN = drift_pb2.DRIFT_STATE_UNKNOWN
@@ -56,7 +56,7 @@ async def ids(root: Controller, **query: Any) -> list[str]:
 
 
 @pytest.fixture
-async def drifting(root: Controller) -> Controller:
+async def root_with_drift(root: Controller) -> Controller:
     """A controller with a node in spec, one that drifts in its version, and one that never reported."""
     for node_id in ("exact", "old", "silent"):
         await create_node(root, node_id, version="1.4.7")
@@ -65,40 +65,40 @@ async def drifting(root: Controller) -> Controller:
     return root
 
 
-async def test_get_returns_full_drift_details(drifting: Controller) -> None:
-    old = (await node(drifting, "old")).drift
+async def test_get_returns_full_drift_details(root_with_drift: Controller) -> None:
+    old = (await node(root_with_drift, "old")).drift
     assert (old.state, old.score, old.version_drifts[0].actual) == (DRIFTING, 2.0, "1.3.0")
     assert old.HasField("last_evaluated_time")
     assert old.HasField("last_sync_time")
     assert old.HasField("stale_by")
-    assert (await node(drifting, "exact")).drift.state == IN_SPEC
-    assert (await node(drifting, "silent")).drift.state == UNKNOWN
-    masked = await node(drifting, "old", read_mask=FieldMask(paths=["id"]))
+    assert (await node(root_with_drift, "exact")).drift.state == IN_SPEC
+    assert (await node(root_with_drift, "silent")).drift.state == UNKNOWN
+    masked = await node(root_with_drift, "old", read_mask=FieldMask(paths=["id"]))
     assert not masked.HasField("drift")
-    part = await node(drifting, "old", read_mask=FieldMask(paths=["drift.score"]))
+    part = await node(root_with_drift, "old", read_mask=FieldMask(paths=["drift.score"]))
     assert part.drift.score == 2.0
 
 
-async def test_lists_show_counts_and_filter_by_drift(drifting: Controller) -> None:
-    reply = await drifting.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
+async def test_lists_show_counts_and_filter_by_drift(root_with_drift: Controller) -> None:
+    reply = await root_with_drift.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
     shown = {each.id: each.drift for each in reply.nodes}
     assert {name: each.state for name, each in shown.items()} == {"exact": IN_SPEC, "old": DRIFTING, "silent": UNKNOWN}
     assert shown["old"].drifting_object_count == 1
     assert not shown["old"].version_drifts
-    assert await ids(drifting, filter="score >= 2") == ["old"]
-    assert await ids(drifting, filter="score >= 2.1") == []
-    assert await ids(drifting, filter="drift.state != DRIFTING") == ["exact", "silent"]
-    assert await ids(drifting, filter="score >= 1", read_mask=FieldMask(paths=["id"])) == ["old"]
+    assert await ids(root_with_drift, filter="score >= 2") == ["old"]
+    assert await ids(root_with_drift, filter="score >= 2.1") == []
+    assert await ids(root_with_drift, filter="drift.state != DRIFTING") == ["exact", "silent"]
+    assert await ids(root_with_drift, filter="score >= 1", read_mask=FieldMask(paths=["id"])) == ["old"]
 
 
-async def test_domains_are_shown_as_a_heat_map(drifting: Controller) -> None:
+async def test_domains_are_shown_as_a_heat_map(root_with_drift: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
-    await drifting.stub.CreateDomain(creation)
-    await create_node(drifting, "far", domain="region-a", version="3.0.0")
-    await report(drifting, "far", domain="region-a", components=running_app("1.0.0"))
+    await root_with_drift.stub.CreateDomain(creation)
+    await create_node(root_with_drift, "far", domain="region-a", version="3.0.0")
+    await report(root_with_drift, "far", domain="region-a", components=running_app("1.0.0"))
 
-    reply = await drifting.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY))
+    reply = await root_with_drift.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY))
 
     root, region = (domain.summary.drift for domain in reply.domains)
     # One node never reported, and the node that was in spec is not connected.
@@ -108,17 +108,17 @@ async def test_domains_are_shown_as_a_heat_map(drifting: Controller) -> None:
     assert (root.score, root.highest_score) == (7.0, 5.0)
 
 
-async def test_a_domain_sums_up_its_nodes_as_one_release(drifting: Controller) -> None:
+async def test_a_domain_sums_up_its_nodes_as_one_release(root_with_drift: Controller) -> None:
     request = domain_pb2.GetDomainRequest(name="domains/global", view=SUMMARY)
-    domain = (await drifting.stub.GetDomain(request)).domain
+    domain = (await root_with_drift.stub.GetDomain(request)).domain
     assert domain.summary.drift.drifting_object_count == 1
     assert not domain.cluster_state.HasField("desired")
     assert domain.cluster_state.actual.version in ("1.4.7", "1.3.0")
 
 
-async def test_waiver_can_be_created_and_revoked(drifting: Controller) -> None:
-    etag = (await node(drifting, "old")).etag
-    waived = await drifting.stub.WaiveDrift(
+async def test_waiver_can_be_created_and_revoked(root_with_drift: Controller) -> None:
+    etag = (await node(root_with_drift, "old")).etag
+    waived = await root_with_drift.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
             name="nodes/old",
             field="components.app.target_version",
@@ -131,24 +131,24 @@ async def test_waiver_can_be_created_and_revoked(drifting: Controller) -> None:
     assert waived.receipt.controller == "global-control"
     assert (waived.node.drift.state, waived.node.drift.waived_objects) == (IN_SPEC, 1)
     assert waived.node.drift.waived[0].version.actual == "1.3.0"
-    (held,) = (await node(drifting, "old")).drift_waivers
+    (held,) = (await node(root_with_drift, "old")).drift_waivers
     assert (held.principal, held.accepted_value.string_value) == ("user:anonymous", "1.3.0")
-    assert await ids(drifting, filter="drift.state = DRIFTING") == []
+    assert await ids(root_with_drift, filter="drift.state = DRIFTING") == []
 
-    await report(drifting, "old", components=running_app("1.2.0"))
-    assert (await node(drifting, "old")).drift.state == DRIFTING
-    await report(drifting, "old", components=running_app("1.3.0"))
+    await report(root_with_drift, "old", components=running_app("1.2.0"))
+    assert (await node(root_with_drift, "old")).drift.state == DRIFTING
+    await report(root_with_drift, "old", components=running_app("1.3.0"))
 
-    revoked = await drifting.stub.RevokeDriftWaiver(
+    revoked = await root_with_drift.stub.RevokeDriftWaiver(
         node_pb2.RevokeDriftWaiverRequest(
             name="nodes/old", field="components.app.target_version", etag=waived.node.etag
         )
     )
     assert revoked.node.drift.state == DRIFTING
-    assert not (await node(drifting, "old")).drift_waivers
+    assert not (await node(root_with_drift, "old")).drift_waivers
 
 
-async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -> None:
+async def test_waiver_supports_retries_and_validate_only(root_with_drift: Controller) -> None:
     request = node_pb2.WaiveDriftRequest(
         name="nodes/old",
         field="components.app.target_version",
@@ -157,13 +157,13 @@ async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -
         request_id="w1",
         validate_only=True,
     )
-    checked = await drifting.stub.WaiveDrift(request)
+    checked = await root_with_drift.stub.WaiveDrift(request)
     assert checked.node.drift.state == IN_SPEC
     assert not checked.HasField("receipt")
-    assert (await node(drifting, "old")).drift.state == DRIFTING
+    assert (await node(root_with_drift, "old")).drift.state == DRIFTING
     request.validate_only = False
-    await drifting.stub.WaiveDrift(request)
-    assert (await drifting.stub.WaiveDrift(request)).receipt.repeated_request
+    await root_with_drift.stub.WaiveDrift(request)
+    assert (await root_with_drift.stub.WaiveDrift(request)).receipt.repeated_request
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -
     ],
 )
 async def test_invalid_waiver_is_rejected(
-    drifting: Controller, fields: dict[str, Any], code: grpc.StatusCode, field: str
+    root_with_drift: Controller, fields: dict[str, Any], code: grpc.StatusCode, field: str
 ) -> None:
     given: dict[str, Any] = {
         "name": "nodes/old",
@@ -193,53 +193,53 @@ async def test_invalid_waiver_is_rejected(
         "reason": "r",
         "expire_time": soon(),
     } | fields
-    found, info, _ = await refusal(drifting.stub.WaiveDrift(node_pb2.WaiveDriftRequest(**given)))
+    found, info, _ = await expect_rpc_error(root_with_drift.stub.WaiveDrift(node_pb2.WaiveDriftRequest(**given)))
     assert (found, info.metadata.get("field", "")) == (code, field)
-    assert not (await node(drifting, "old")).drift_waivers
+    assert not (await node(root_with_drift, "old")).drift_waivers
 
 
-async def test_missing_waiver_cannot_be_revoked(drifting: Controller) -> None:
+async def test_missing_waiver_cannot_be_revoked(root_with_drift: Controller) -> None:
     request = node_pb2.RevokeDriftWaiverRequest(name="nodes/old", field="components.app.target_version")
-    code, _, text = await refusal(drifting.stub.RevokeDriftWaiver(request))
+    code, _, text = await expect_rpc_error(root_with_drift.stub.RevokeDriftWaiver(request))
     assert code == grpc.StatusCode.NOT_FOUND
     assert "waived fields: none" in text
 
 
-async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:
+async def test_a_waiver_moves_with_its_node(root_with_drift: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
-    await drifting.stub.CreateDomain(creation)
-    await drifting.stub.WaiveDrift(
+    await root_with_drift.stub.CreateDomain(creation)
+    await root_with_drift.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
             name="nodes/old", field="components.app.target_version", reason="r", expire_time=soon()
         )
     )
-    await drifting.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/old", domain="region-a"))
-    moved = await node(drifting, "old")
+    await root_with_drift.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/old", domain="region-a"))
+    moved = await node(root_with_drift, "old")
     assert (moved.domain, moved.drift.state) == ("region-a", IN_SPEC)
 
 
-async def test_watch_reports_drift_caused_by_a_policy(drifting: Controller) -> None:
-    watch = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
+async def test_watch_reports_drift_caused_by_a_policy(root_with_drift: Controller) -> None:
+    watch = root_with_drift.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
     steps = aiter(watch)
     first = await anext(steps)
     assert (first.changed.id, first.changed.drift.score) == ("old", 2.0)
     assert (await anext(steps)).bookmark
 
     spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
-    await drifting.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
+    await root_with_drift.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
 
     changed = [await anext(steps), await anext(steps)]
     assert {step.changed.id: step.changed.drift.score for step in changed} == {"exact": 5.0, "old": 5.0}
     watch.cancel()
 
 
-async def test_watch_reports_resolved_drift(drifting: Controller) -> None:
-    watch = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="score >= 1"), timeout=20)
+async def test_watch_reports_resolved_drift(root_with_drift: Controller) -> None:
+    watch = root_with_drift.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="score >= 1"), timeout=20)
     steps = aiter(watch)
     assert (await anext(steps)).changed.id == "old"
     assert (await anext(steps)).bookmark
-    await report(drifting, "old", components=running_app("1.4.7"))
+    await report(root_with_drift, "old", components=running_app("1.4.7"))
     removed = await anext(steps)
     assert removed.deleted == "nodes/old"
     assert removed.cause == reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
@@ -253,12 +253,12 @@ async def test_policy_rules_are_validated_before_the_write(root: Controller) -> 
     endless.drift_rules.defaults.update({"a": float("inf")})
     for spec in (wrong, endless):
         request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
-        code, _, _ = await refusal(root.stub.CreatePolicy(request))
+        code, _, _ = await expect_rpc_error(root.stub.CreatePolicy(request))
         assert code == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: Controller) -> None:
-    first = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
+async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(root_with_drift: Controller) -> None:
+    first = root_with_drift.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20)
     token = ""
     async for step in first:
         if step.bookmark:
@@ -266,9 +266,9 @@ async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: C
             break
     first.cancel()
     spec = policy_pb2.PolicySpec(components=app("9.0.0"), enforced=True)
-    await drifting.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
+    await root_with_drift.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec))
     request = node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING", resume_token=token)
-    second = drifting.stub.WatchNodes(request, timeout=20)
+    second = root_with_drift.stub.WatchNodes(request, timeout=20)
     shown = set()
     async for step in second:
         if step.bookmark:

@@ -28,7 +28,7 @@ from tests.support.builders.components import app, running_app
 from tests.support.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
-from tests.unit.controller.single_controllers import refusal, report
+from tests.unit.controller.single_controllers import expect_rpc_error, write_report
 
 NODE = "nodes/n1"
 OK = node_pb2.RUNTIME_HEALTH_OK
@@ -62,7 +62,7 @@ async def active(root: Controller) -> Controller:
     return root
 
 
-async def listed(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEventsResponse:
+async def list_all_events(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEventsResponse:
     """All pages as one."""
     request = node_pb2.ListEventsRequest(kinds=[f"EVENT_KIND_{each}" for each in kinds], **query)
     whole = node_pb2.ListEventsResponse()
@@ -75,7 +75,7 @@ async def listed(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEv
 
 
 async def states(root: Controller, kind: str) -> str:
-    return " ".join(each.state for each in reversed((await listed(root, kind)).events))
+    return " ".join(each.state for each in reversed((await list_all_events(root, kind)).events))
 
 
 async def twin(root: Controller) -> node_pb2.Node:
@@ -102,18 +102,18 @@ async def test_the_phase_follows_the_updates_of_all_components(active: Controlle
         ("4:SUCCEEDED", "5:STAGING 2:ROLLED_BACK", "DEGRADED"),
         ("4:SUCCEEDED", "5:SUCCEEDED 2:ROLLED_BACK", "ACTIVE"),
     ]:
-        await report(active, state(app=updates, modem=modem))
+        await write_report(active, state(app=updates, modem=modem))
         assert await phase(active) == expected, (updates, modem)
 
 
 async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(active: Controller) -> None:
-    await report(active, state(app="9:ROLLED_BACK"))
+    await write_report(active, state(app="9:ROLLED_BACK"))
     why = await active.stub.ExplainNode(node_pb2.ExplainNodeRequest(name=NODE, field="phase"))
     assert why.chain[0].note == "update of app: ROLLED_BACK"
     for word in ("RECOVER", "START_UPDATE", "COMPLETE_UPDATE"):
         await transit(active, word)
     assert await phase(active) == "ACTIVE"
-    await report(active, state(app="1:FAILED 9:ROLLED_BACK"))  # Its clock was set back.
+    await write_report(active, state(app="1:FAILED 9:ROLLED_BACK"))  # Its clock was set back.
     assert await phase(active) == "DEGRADED"
 
 
@@ -124,12 +124,12 @@ async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(
 async def test_update_neither_blocks_nor_hides_a_lifecycle_decision(
     active: Controller, word: str, details: Any, expected: str
 ) -> None:
-    await report(active, state(app="1:APPLYING"))
+    await write_report(active, state(app="1:APPLYING"))
     reply = await active.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
     assert lifecycle_pb2.LIFECYCLE_TRANSITION_ENTER_MAINTENANCE in reply.allowed_transitions
     await transit(active, word, **details)
     assert await phase(active) == expected
-    await report(active, state(app="1:STUCK"))
+    await write_report(active, state(app="1:STUCK"))
     assert await phase(active) == expected
 
 
@@ -137,7 +137,7 @@ async def test_update_neither_blocks_nor_hides_a_lifecycle_decision(
     ("text", "count"), [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("display_phase = UPDATING", 1)]
 )
 async def test_change_targets_are_selected_by_the_recorded_phase(active: Controller, text: str, count: int) -> None:
-    await report(active, state(app="1:APPLYING"))
+    await write_report(active, state(app="1:APPLYING"))
     found = await active.stub.ListNodes(node_pb2.ListNodesRequest(filter=text, for_change=True))
     targets = find_matching_nodes(Snapshot(active.replica.nodes.columns, 0, {}), ["global"], text)
     assert len(found.nodes) == len(targets) == count
@@ -147,13 +147,13 @@ async def test_last_known_good_state_is_the_last_report_or_the_state_embedded_in
     damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(components=running_app("2.0"))
     damaged.components[0].damage = "a file is missing"
     for bad in (damaged, unmeasured, state("2.0", app="1:SOAKING"), state("2.0", app="1:STUCK")):
-        await report(active, bad)
+        await write_report(active, bad)
         assert not (await twin(active)).HasField("last_known_good")
     damaged.last_known_good.components.add(name="app", version="1.0")
-    await report(active, damaged)
+    await write_report(active, damaged)
     good = (await twin(active)).last_known_good
     assert (good.components[0].version, good.caveat) == ("1.0", "some of the software is not verified")
-    await report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
+    await write_report(active, state("2.0", app="2:SUCCEEDED 1:STUCK"))
     good = (await twin(active)).last_known_good
     assert (good.components[0].version, good.is_last_report) == ("2.0", True)
     assert "differs from the desired state" in good.caveat
@@ -176,9 +176,9 @@ async def test_a_backlog_in_one_commit_shows_each_step(active: Controller) -> No
     updates = "STARTED SUCCEEDED STARTED ROLLED_BACK STARTED FAILED STARTED NO_LONGER_REPORTED"
     assert await states(active, "UPDATE") == updates
     assert await states(active, "DRIFT") == "DRIFTING IN_SPEC"
-    assert (await listed(active, page_size=1)).events == (await listed(active)).events
-    assert (await listed(active, filter="version = 1.0")).events
-    assert not (await listed(active, filter="tags:lab")).events
+    assert (await list_all_events(active, page_size=1)).events == (await list_all_events(active)).events
+    assert (await list_all_events(active, filter="version = 1.0")).events
+    assert not (await list_all_events(active, filter="tags:lab")).events
 
 
 async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(active: Controller) -> None:
@@ -192,7 +192,7 @@ async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(act
     assert await states(active, "UPDATE") == "STARTED FAILED STARTED STUCK"
     assert await states(active, "DRIFT") == "IN_SPEC"
     for domain, result in (("global", "FAILED"), ("a1", "STUCK")):
-        events = (await listed(active, "UPDATE", domain=domain)).events
+        events = (await list_all_events(active, "UPDATE", domain=domain)).events
         assert [each.state for each in events] == [result, "STARTED"]
         request = node_pb2.GetNodeRequest(name=NODE, as_of_time=events[0].receive_time)
         assert result in (await active.stub.GetNode(request)).node.lifecycle.reason
@@ -221,7 +221,7 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
     root: Controller, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commits = random_past(root, seed, monkeypatch)
-    reply = await listed(root, "DRIFT")
+    reply = await list_all_events(root, "DRIFT")
     dated = [(each.receive_time.ToMilliseconds(), each) for each in reply.events]
     assert dated
     assert not reply.HasField("incomplete_until_time")
@@ -243,27 +243,27 @@ async def test_pages_and_time_windows_combine_into_the_full_list(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random_past(root, 1, monkeypatch)
-    whole = list((await listed(root)).events)
+    whole = list((await list_all_events(root)).events)
     middle = whole[len(whole) // 2].receive_time
-    late, early = await listed(root, start_time=middle), await listed(root, end_time=middle)
+    late, early = await list_all_events(root, start_time=middle), await list_all_events(root, end_time=middle)
     assert [*late.events, *early.events] == whole
     monkeypatch.setattr(fleet_events, "READ_AHEAD_THRESHOLD", 0)
-    assert list((await listed(root, page_size=7)).events) == whole
+    assert list((await list_all_events(root, page_size=7)).events) == whole
     with monkeypatch.context() as other_replica:
         other_replica.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
         other_replica.setattr(fleet_events, "PAGE_TIMEOUT_S", 600)
-        assert list((await listed(root, page_size=7)).events) == whole
+        assert list((await list_all_events(root, page_size=7)).events) == whole
     monkeypatch.setattr(fleet_events, "PAGE_TIMEOUT_S", -1)
-    assert (await listed(root, start_time=middle)).events == late.events
+    assert (await list_all_events(root, start_time=middle)).events == late.events
 
 
 async def test_list_continues_beyond_the_read_limit_of_one_response(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random_past(root, 1, monkeypatch)
-    whole = await listed(root)
+    whole = await list_all_events(root)
     monkeypatch.setattr(history, "MAX_COMMITS_READ", 30)
-    assert (await listed(root, page_size=7)).events == whole.events
+    assert (await list_all_events(root, page_size=7)).events == whole.events
 
 
 @pytest.mark.parametrize("cause", ["retention", "limit"])
@@ -271,7 +271,7 @@ async def test_list_reports_its_incomplete_period_and_fabricates_no_events(
     root: Controller, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     commits = random_past(root, 1, monkeypatch)
-    whole = list((await listed(root, "DRIFT")).events)
+    whole = list((await list_all_events(root, "DRIFT")).events)
     if cause == "limit":
         monkeypatch.setattr(history, "MAX_COMMITS_READ", 30)
         monkeypatch.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
@@ -281,7 +281,7 @@ async def test_list_reports_its_incomplete_period_and_fabricates_no_events(
         for commit in reversed(commits[:100]):
             old.scan(commit)
         commits[:] = prune_commits(commits, old.events)
-    reply = await listed(root, "DRIFT", page_size=1)
+    reply = await list_all_events(root, "DRIFT", page_size=1)
     until_ms = reply.incomplete_until_time.ToMilliseconds()
     missing = [each for each in whole if each not in reply.events]
     assert max(each.receive_time.ToMilliseconds() for each in missing) <= until_ms < commits[-1].time_ms
@@ -296,23 +296,23 @@ async def test_invalid_queries_are_rejected(active: Controller, monkeypatch: pyt
         "end_time": {"start_time": timestamp(2), "end_time": timestamp(1)},
     }
     for field, query in questions.items():
-        code, info, _ = await refusal(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
+        code, info, _ = await expect_rpc_error(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     monkeypatch.setattr(fleet_events, "MAX_NODES", 0)
-    assert (await refusal(listed(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"
+    assert (await expect_rpc_error(list_all_events(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"
 
 
 async def test_refreshing_the_phases_of_a_node_does_not_reread_its_routine_reports(active: Controller) -> None:
     for updates in ("1:APPLYING", "1:ROLLED_BACK"):
         for _ in range(150):
-            await report(active, state(app=updates))
+            await write_report(active, state(app=updates))
         await active.clock.advance(seconds=1)
-    from_every_report = (await listed(active, "PHASE", "UPDATE")).events
-    assert (await listed(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
+    from_every_report = (await list_all_events(active, "PHASE", "UPDATE")).events
+    assert (await list_all_events(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
 
-    await report(active, state(app="1:ROLLED_BACK"))
+    await write_report(active, state(app="1:ROLLED_BACK"))
     with patch.object(active.replica, "read_commits", wraps=active.replica.read_commits) as read:
-        assert (await listed(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
+        assert (await list_all_events(active, "PHASE", "UPDATE", node="n1")).events == from_every_report
     assert read.call_count < 20
 
 
@@ -328,5 +328,5 @@ async def test_records_are_exactly_the_stored_events_of_a_node(
         for sequence, event in enumerate(map(Event.FromString, run.events), run.first_sequence)
         if event.subject == "nodes/n000"
     ]
-    records = [event.record for event in (await listed(root, "RECORD", node="n000", page_size=7)).events]
+    records = [event.record for event in (await list_all_events(root, "RECORD", node="n000", page_size=7)).events]
     assert sorted((record.domain, record.aspect, record.sequence) for record in records) == sorted(stored)

@@ -13,9 +13,9 @@ from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import build_field_rows
 from souverix.v1 import connectivity_pb2, history_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.unit.controller.features.rollouts.rollout_steps import NAME, edit, start
+from tests.unit.controller.features.rollouts.rollout_steps import NAME, edit_policy, start_rollout
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, report
+from tests.unit.controller.single_controllers import expect_rpc_error, write_report
 
 NODE = "nodes/n1"
 DECIDES = history_pb2.EXPLANATION_ROLE_DECIDES
@@ -56,8 +56,8 @@ async def test_each_key_of_a_merged_configuration_is_explained(upgraded: Control
 
 
 async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(upgraded: Controller) -> None:
-    await start(upgraded)
-    await edit(upgraded, app("3.0"), needs_approval=True)
+    await start_rollout(upgraded)
+    await edit_policy(upgraded, app("3.0"), needs_approval=True)
     reply = await explain(upgraded, "target_version")
     assert [each.event.resource for each in reply.chain] == [NAME]
     assert '"2.0"' in str(reply.chain)
@@ -69,7 +69,7 @@ async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(u
 async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(upgraded: Controller) -> None:
     policy = "domains/left/policies/hidden"
     record = NODE_ASSIGNMENT.message(pins={policy: "1-a"}, steps=[{"source": policy}])
-    await report(upgraded, record, NODE_ASSIGNMENT)
+    await write_report(upgraded, record, NODE_ASSIGNMENT)
     for reply in (
         await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE)),
         await upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])),
@@ -137,7 +137,7 @@ async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(upgr
     await upgraded.stub.CreatePolicy(policy)
     actual = node_pb2.ActualState(components=running_app("1.0.0"), policy="other", policy_version="p1")
     actual.components.add(name="agent", version="1.4")
-    await report(upgraded, actual, ACTUAL_STATE)
+    await write_report(upgraded, actual, ACTUAL_STATE)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     shown = [str(row[0]) for row in build_field_rows(node.drift)]
     assert set(shown) == {
@@ -154,8 +154,8 @@ async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(upgr
         assert reply.chain[0].note.partition(":")[0] in ("", governed)
     for field, value in (("version.agent", "1.4"), ("target_version.agent", "1.5")):
         assert (await explain(upgraded, field)).value.string_value == value
-    assert "one of: agent, app" in (await refusal(explain(upgraded, "target_version")))[2]
-    code, info, _ = await refusal(explain(upgraded, 'components.app.configuration.stir."a'))
+    assert "one of: agent, app" in (await expect_rpc_error(explain(upgraded, "target_version")))[2]
+    code, info, _ = await expect_rpc_error(explain(upgraded, 'components.app.configuration.stir."a'))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 
 
@@ -163,7 +163,7 @@ async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.priority = 1
     await upgraded.stub.CreatePolicy(policy)
-    await report(upgraded, node_pb2.ActualState(policy="other"))
+    await write_report(upgraded, node_pb2.ActualState(policy="other"))
     reply = await explain(upgraded, "policy_version")
     shown = reply.value.struct_value
     assert (shown["policy"], shown["actual_policy"]) == ("base", "other")
@@ -196,7 +196,7 @@ async def test_losing_value_reports_the_deciding_reason(
 async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Controller) -> None:
     for mode, reason in ((1, "first_contact"), (4, "connection_lost")):
         link = connectivity_pb2.LinkState(mode=mode, reason=reason, evidence="seen so")  # type: ignore[arg-type]
-        await report(upgraded, link, LINK_STATE)
+        await write_report(upgraded, link, LINK_STATE)
     reply = await explain(upgraded, "mode")
 
     assert reply.value.string_value == "CONNECTIVITY_MODE_AUTONOMOUS"
@@ -228,6 +228,6 @@ async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -
 async def test_unknown_field_is_rejected_with_a_list_of_valid_fields(upgraded: Controller) -> None:
     for field in ("", "colour", "spec.colour"):
         request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
-        code, info, text = await refusal(upgraded.stub.ExplainNode(request))
+        code, info, text = await expect_rpc_error(upgraded.stub.ExplainNode(request))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
         assert "is not a node field" in text

@@ -23,7 +23,7 @@ from tests.support.builders.components import running_app
 from tests.support.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
-from tests.unit.controller.single_controllers import refusal, report
+from tests.unit.controller.single_controllers import expect_rpc_error, write_report
 
 NODE = "nodes/n1"
 INFO = observation_pb2.EVENT_SEVERITY_INFO
@@ -62,7 +62,7 @@ async def test_event_from_a_newer_release_is_listed_as_unknown(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # field 1023
-    await report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
+    await write_report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
     newest = (await events(upgraded))[0]
     assert (newest.aspect, newest.resource) == ("unknown_state", NODE)
     assert newest.principal == "node:n1"
@@ -113,7 +113,9 @@ async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) 
     received = [e.receive_time.ToNanoseconds() for e in reports]
     wanted = [t for t in received if received[1] <= t < received[0]]
     assert [e.receive_time.ToNanoseconds() for e in within] == wanted
-    code, info, _ = await refusal(upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"])))
+    code, info, _ = await expect_rpc_error(
+        upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"]))
+    )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
@@ -122,7 +124,7 @@ async def test_local_node_events_appear_only_in_history(upgraded: Controller) ->
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
         told = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
-        await report(upgraded, told, LOCAL_EVENT)
+        await write_report(upgraded, told, LOCAL_EVENT)
 
     assert upgraded.replica.nodes.freshness().pending == 0
     now = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
@@ -150,7 +152,7 @@ async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
 
 async def test_forged_page_token_is_rejected(upgraded: Controller) -> None:
     request = node_pb2.ListEventsRequest(node="n1", page_token="made-up")
-    code, info, _ = await refusal(upgraded.stub.ListEvents(request))
+    code, info, _ = await expect_rpc_error(upgraded.stub.ListEvents(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
@@ -159,7 +161,7 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "1.0.0"
     await root.stub.CreatePolicy(policy)
-    await report(root, node_pb2.ActualState(components=running_app("1.0.0")))
+    await write_report(root, node_pb2.ActualState(components=running_app("1.0.0")))
     await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
@@ -168,7 +170,7 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     change.policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.UpdatePolicy(change)
     for number in range(5):
-        await report(root, node_pb2.ActualState(components=running_app(f"1.1.{number}")))
+        await write_report(root, node_pb2.ActualState(components=running_app(f"1.1.{number}")))
 
     request = node_pb2.GetNodeRequest(name=NODE, as_of_time=then)
     node = (await root.stub.GetNode(request)).node
@@ -185,13 +187,13 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
 
 async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
-    code, _, _ = await refusal(upgraded.stub.GetNode(before))
+    code, _, _ = await expect_rpc_error(upgraded.stub.GetNode(before))
     assert code is grpc.StatusCode.NOT_FOUND
     ahead = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=int(time.time()) + 3600))
-    code, info, _ = await refusal(upgraded.stub.GetNode(ahead))
+    code, info, _ = await expect_rpc_error(upgraded.stub.GetNode(ahead))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
     monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
-    code, info, _ = await refusal(upgraded.stub.GetNode(before))
+    code, info, _ = await expect_rpc_error(upgraded.stub.GetNode(before))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
 
 
@@ -287,13 +289,13 @@ async def test_historical_list_that_is_too_large_or_too_old_is_rejected(
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
     assert not (await upgraded.stub.ListNodes(request)).nodes
     monkeypatch.setattr(node_past, "MAX_PREFETCH_BYTES", 1)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
+    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     monkeypatch.setattr(node_past, "MAX_HISTORICAL_NODES", 0)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
+    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
     request.as_of_time.FromSeconds(int(time.time()) + 3600)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
+    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
 
 
@@ -313,7 +315,7 @@ async def test_update_history_starts_at_factory_delivery(root: Controller) -> No
 
     async def tell(program: str, event_type: str, **values: str) -> None:
         event = observation_pb2.LocalEvent(program=program, type=event_type, values=values)
-        await report(root, event, LOCAL_EVENT)
+        await write_report(root, event, LOCAL_EVENT)
 
     gateway = {"component": "gateway", "previous_version": "1.9"}
     await tell("souverix-node", "component_updated", version="2.0", state="SUCCEEDED", **gateway)
@@ -321,7 +323,7 @@ async def test_update_history_starts_at_factory_delivery(root: Controller) -> No
     await tell("souverix-node", "component_updated", version="1.9", state="SUCCEEDED", **gateway)
     await tell("cron", "firmware_updated", version="6.6")
     await tell("souverix-node", "firmware_updated", version="1.1", previous_version="1.0")
-    await report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
+    await write_report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
     history = reply.node.supply_chain.update_history
     assert [(each.component, each.previous_version, each.version) for each in history] == [

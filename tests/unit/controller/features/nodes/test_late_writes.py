@@ -16,7 +16,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, root_served
+from tests.unit.controller.single_controllers import replicate_log, serve_root
 from tools.lab.waiting import DEADLINE_S
 
 NODE = "nodes/n1"
@@ -46,7 +46,7 @@ async def declare_zone(root: Controller) -> MemoryController:
 
 
 async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(tmp_path: Path) -> None:
-    async with root_served(tmp_path / "root") as root:
+    async with serve_root(tmp_path / "root") as root:
         zone = await declare_zone(root)
         zone.declare("hall", "edge-a1")
         zone.submit(
@@ -59,14 +59,14 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(tm
                 )
             ]
         )
-        await hand_over(zone, root)
+        await replicate_log(zone, root)
         await root.replica.journal().submit(lambda p: move_node(p, NODE, "edge-a1", "hall", principal="user:alice"))
         zone.submit(
             lambda p: p.write("edge-a1", NODE, NODE_SPEC, node_pb2.NodeSpec(region="late"), principal="user:bob")
         )
 
         with root.replica.changes.subscribe() as changes:
-            await hand_over(zone, root)
+            await replicate_log(zone, root)
             async with asyncio.timeout(DEADLINE_S):
                 async for applied in changes.commits():
                     if any(key == Key("hall", NODE, NODE_SPEC) for key in applied.keys):

@@ -17,7 +17,7 @@ from controller.rpc.host import Host
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import FEATURES, refusal, root_served
+from tests.unit.controller.single_controllers import FEATURES, expect_rpc_error, serve_root
 from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
@@ -30,7 +30,7 @@ def maintenance_expiry(host: Host) -> None:
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with the node n1, just registered."""
-    async with root_served(tmp_path, (*FEATURES, maintenance_expiry)) as served:
+    async with serve_root(tmp_path, (*FEATURES, maintenance_expiry)) as served:
         hardware = supply_chain_pb2.HardwareIdentity(serial="HW-1")
         await served.stub.CreateNode(
             node_pb2.CreateNodeRequest(node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware, tags=["lab"]))
@@ -38,14 +38,14 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
         yield served
 
 
-def asking(transition: str, **fields: Any) -> node_pb2.TransitionNodeRequest:
+def transition_request(transition: str, **fields: Any) -> node_pb2.TransitionNodeRequest:
     return node_pb2.TransitionNodeRequest(name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{transition}", **fields)
 
 
 async def move(controller: Controller, *transitions: str, **fields: Any) -> Any:
     reply = None
     for transition in transitions:
-        request = asking(transition, **fields)
+        request = transition_request(transition, **fields)
         reply = await controller.stub.TransitionNode(request, metadata=ALICE)
     return reply
 
@@ -86,7 +86,7 @@ async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(cont
 
 
 async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(controller: Controller) -> None:
-    code, info, message = await refusal(controller.stub.TransitionNode(asking("ACTIVATE")))
+    code, info, message = await expect_rpc_error(controller.stub.TransitionNode(transition_request("ACTIVATE")))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert info.metadata["state"] == "PROVISIONING"
     assert "ENROLL" in info.metadata["legal"].split(", ")
@@ -97,35 +97,35 @@ async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(controll
 @pytest.mark.parametrize(
     ("request_", "field"),
     [
-        (asking("UNSPECIFIED"), "transition"),
-        (asking("QUARANTINE", reason="x"), "exit_condition"),
-        (asking("ENROLL", reason="x" * 2000), "reason"),
-        (asking("ENTER_MAINTENANCE"), "expire_time"),
+        (transition_request("UNSPECIFIED"), "transition"),
+        (transition_request("QUARANTINE", reason="x"), "exit_condition"),
+        (transition_request("ENROLL", reason="x" * 2000), "reason"),
+        (transition_request("ENTER_MAINTENANCE"), "expire_time"),
     ],
 )
 async def test_invalid_input_error_identifies_the_field(controller: Controller, request_: Any, field: str) -> None:
-    code, info, _ = await refusal(controller.stub.TransitionNode(request_))
+    code, info, _ = await expect_rpc_error(controller.stub.TransitionNode(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_transitions_support_etags_retries_and_validate_only(controller: Controller) -> None:
-    stale = asking("ENROLL", etag="stale")
-    code, _, _ = await refusal(controller.stub.TransitionNode(stale))
+    stale = transition_request("ENROLL", etag="stale")
+    code, _, _ = await expect_rpc_error(controller.stub.TransitionNode(stale))
     assert code is grpc.StatusCode.ABORTED
-    tried = await controller.stub.TransitionNode(asking("ENROLL", validate_only=True))
+    tried = await controller.stub.TransitionNode(transition_request("ENROLL", validate_only=True))
     assert tried.node.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_ENROLLED
     assert not tried.HasField("receipt")
-    first = await controller.stub.TransitionNode(asking("ENROLL", request_id="r1"))
-    again = await controller.stub.TransitionNode(asking("ENROLL", request_id="r1"))
+    first = await controller.stub.TransitionNode(transition_request("ENROLL", request_id="r1"))
+    again = await controller.stub.TransitionNode(transition_request("ENROLL", request_id="r1"))
     assert again.receipt.repeated_request
     assert again.node.etag == first.node.etag
-    unchanged = asking("ACTIVATE", etag=first.node.etag)
+    unchanged = transition_request("ACTIVATE", etag=first.node.etag)
     assert (await controller.stub.TransitionNode(unchanged)).node.etag != first.node.etag
 
 
 async def test_maintenance_expires_automatically(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
-    request = asking("ENTER_MAINTENANCE", reason="new fan")
+    request = transition_request("ENTER_MAINTENANCE", reason="new fan")
     request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 300)
     reply = await controller.stub.TransitionNode(request)
     assert reply.node.lifecycle.state == "MAINTENANCE_SCHEDULED"
@@ -145,7 +145,7 @@ async def test_temporary_clock_jump_does_not_expire_maintenance(controller: Cont
     ends_ms = {"nodes/n1": 3_600_000, "nodes/n2": 2_000}
     for name, span_ms in ends_ms.items():
         for transition in ("ENROLL", "ACTIVATE", "ENTER_MAINTENANCE"):
-            request = asking(transition, reason="new fan")
+            request = transition_request(transition, reason="new fan")
             request.name = name
             if transition == "ENTER_MAINTENANCE":
                 request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + span_ms)

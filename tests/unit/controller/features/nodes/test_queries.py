@@ -10,7 +10,7 @@ from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -34,7 +34,7 @@ async def report(root: Controller, node: str, version: str) -> None:
     )
 
 
-async def listed(root: Controller, **query: object) -> node_pb2.ListNodesResponse:
+async def list_nodes(root: Controller, **query: object) -> node_pb2.ListNodesResponse:
     reply: node_pb2.ListNodesResponse = await root.stub.ListNodes(
         node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
     )
@@ -51,10 +51,10 @@ async def test_filter_combines_with_other_fields_and_matches_are_counted(root: C
     for node, version in (("a", "1.4.9"), ("b", "1.4.10"), ("d", "1.4.9")):
         await report(root, node, version)
 
-    behind = await listed(root, filter="version:* AND version < 1.4.10")
+    behind = await list_nodes(root, filter="version:* AND version < 1.4.10")
     assert (ids(behind), behind.total_size) == (["a", "d"], 2)
-    assert ids(await listed(root, filter="version < 1.4.10 AND tags:lab")) == ["a"]
-    first = await listed(root, filter="tags:lab", page_size=1)
+    assert ids(await list_nodes(root, filter="version < 1.4.10 AND tags:lab")) == ["a"]
+    first = await list_nodes(root, filter="tags:lab", page_size=1)
     assert (ids(first), first.total_size) == (["a"], 3)
     assert first.read_model.pending_node_count == 0
     assert first.read_model.next_offset == root.replica.state.next_offset
@@ -73,7 +73,7 @@ async def test_order_is_consistent_across_pages_and_bound_to_the_token(root: Con
     assert [*ids(first), *ids(second)] == ["b", "a", "c", "d"]
     assert not second.next_page_token
     request.order_by = "version"
-    code, info, _ = await refusal(root.stub.ListNodes(request))
+    code, info, _ = await expect_rpc_error(root.stub.ListNodes(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
@@ -102,7 +102,7 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
 
-    for node in (await listed(root, view=node_pb2.NODE_VIEW_FULL)).nodes:
+    for node in (await list_nodes(root, view=node_pb2.NODE_VIEW_FULL)).nodes:
         alone = (await root.stub.GetNode(node_pb2.GetNodeRequest(name=node.name))).node.drift
         for field in ("version_drifts", "config_drift", "policy_drift"):
             alone.ClearField(field)
@@ -116,12 +116,12 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
 async def test_invalid_filter_or_order_error_identifies_the_field(root: Controller) -> None:
     for query in ({"filter": "colour = red"}, {"order_by": "colour"}):
         request = node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
-        code, info, text = await refusal(root.stub.ListNodes(request))
+        code, info, text = await expect_rpc_error(root.stub.ListNodes(request))
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert info.metadata["field"] in query
         assert "colour" in text
     watch = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="("))
-    code, _, _ = await refusal(watch.read())
+    code, _, _ = await expect_rpc_error(watch.read())
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -155,12 +155,12 @@ async def test_deleted_nodes_are_excluded_and_modes_can_be_filtered(root: Contro
                 "global", f"nodes/{node}", LINK_STATE, link, principal="controller:x"
             )
         )
-    assert ids(await listed(root, filter="mode = AUTONOMOUS")) == ["a", "b"]
+    assert ids(await list_nodes(root, filter="mode = AUTONOMOUS")) == ["a", "b"]
 
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/a"))
 
-    assert ids(await listed(root, filter="mode = AUTONOMOUS")) == ["b"]
-    assert (await listed(root)).total_size == 1
+    assert ids(await list_nodes(root, filter="mode = AUTONOMOUS")) == ["b"]
+    assert (await list_nodes(root)).total_size == 1
 
 
 async def test_lists_and_watches_show_the_version_required_by_a_policy(root: Controller) -> None:
@@ -168,7 +168,7 @@ async def test_lists_and_watches_show_the_version_required_by_a_policy(root: Con
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.CreatePolicy(policy)
-    [node] = (await listed(root)).nodes
+    [node] = (await list_nodes(root)).nodes
     assert node.effective_desired_state.desired_state.target_version == "2.0.0"
     assert not node.HasField("desired_state")
     async with asyncio.timeout(DEADLINE_S):
@@ -188,7 +188,7 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
     reply = await root.stub.CountNodes(request)
     [group] = reply.groups
     assert (group.value, group.counts.node_count) == ("1.4.10", 2)
-    assert ids(await listed(root, filter=group.filter)) == ["b", "c"]
+    assert ids(await list_nodes(root, filter=group.filter)) == ["b", "c"]
     assert (reply.other.node_count, reply.other.drifting_node_count) == (1, 1)
     assert (reply.total.node_count, reply.total.not_live_node_count) == (3, 3)
 
@@ -200,7 +200,7 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
     assert (await root.stub.CountNodes(request)).groups[0].counts.node_count == 3
 
     request.group_by = "colour"
-    code, info, _ = await refusal(root.stub.CountNodes(request))
+    code, info, _ = await expect_rpc_error(root.stub.CountNodes(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "group_by")
 
 

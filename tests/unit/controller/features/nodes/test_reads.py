@@ -11,7 +11,7 @@ from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, observation_pb2, reconnect_pb2, supply_chain_pb2
 from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 
 async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest) -> None:
@@ -55,7 +55,7 @@ async def test_token_from_another_query_is_rejected(root: Controller) -> None:
         node_pb2.ListNodesRequest(filter="tags:x", page_token=reply.next_page_token),
         node_pb2.ListNodesRequest(page_token="made-up"),
     ):
-        code, info, _ = await refusal(root.stub.ListNodes(request))
+        code, info, _ = await expect_rpc_error(root.stub.ListNodes(request))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
@@ -92,7 +92,7 @@ async def test_hardware_is_found_by_serial_and_by_batch(root: Controller) -> Non
     assert await ids(root, filter="hardware.serial != S-1") == ["b", "c", "virtual"]
     assert await ids(root, filter="hardware.batch_id = B-1") == ["a", "b"]
     for query in ({"filter": "hardware.serial > S"}, {"order_by": "hardware.serial"}):
-        code, _, _ = await refusal(ids(root, **query))
+        code, _, _ = await expect_rpc_error(ids(root, **query))
         assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -111,9 +111,9 @@ async def test_subtree_is_included_on_request(root: Controller) -> None:
 
 
 async def test_negative_page_size_and_unknown_domain_are_rejected(root: Controller) -> None:
-    code, info, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
+    code, info, _ = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
-    code, _, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
+    code, _, _ = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -164,7 +164,7 @@ async def test_missing_blob_returns_not_found(root: Controller) -> None:
         ("sha256:zz", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         stream = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
-        code, _, _ = await refusal(stream.read())
+        code, _, _ = await expect_rpc_error(stream.read())
         assert code is wanted
 
 

@@ -13,9 +13,9 @@ from controller.eventlog.errors import LogUnavailable
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, reads_pb2
 from tests.unit.controller import agent_controllers
-from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -135,10 +135,10 @@ async def test_token_from_another_watch_or_log_returns_out_of_range(root: Contro
     stream.cancel()
 
     other = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="tags:x", resume_token=token))
-    code, info, _ = await refusal(other.read())
+    code, info, _ = await expect_rpc_error(other.read())
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
     made_up = root.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token="made-up"))
-    code, _, _ = await refusal(made_up.read())
+    code, _, _ = await expect_rpc_error(made_up.read())
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -161,7 +161,7 @@ async def test_bookmarks_of_a_standby_stop_advancing_without_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_controllers, "FEATURES", FEATURES)
-    directory = Directory(tmp_path)
+    directory = ControllerDirectory(tmp_path)
     async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
         streams = [
             standby.stub.WatchNodes(node_pb2.WatchNodesRequest()),

@@ -12,7 +12,7 @@ from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone
 
 WHOLE = FieldMask(paths=["spec", "desired_state"])
 
@@ -50,7 +50,7 @@ async def test_id_is_never_reused(root: Controller) -> None:
     await create(root)
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
 
-    code, info, _ = await refusal(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1")))
+    code, info, _ = await expect_rpc_error(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1")))
 
     assert (code, info.reason) == (grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS")
 
@@ -76,7 +76,7 @@ async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(ro
     assert reply.node.spec.region == "north"
     assert not reply.HasField("receipt")
     assert root.replica.state.next_offset == before
-    code, _, _ = await refusal(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1")))
+    code, _, _ = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -104,7 +104,7 @@ async def test_invalid_field_is_reported(root: Controller) -> None:
             "desired_state",
         ),
     ):
-        code, info, message = await refusal(root.stub.CreateNode(request))
+        code, info, message = await expect_rpc_error(root.stub.CreateNode(request))
         assert code is grpc.StatusCode.INVALID_ARGUMENT
         assert info.metadata["field"] == field
         assert field in message
@@ -138,7 +138,7 @@ async def test_mask_with_an_immutable_field_is_rejected_with_its_path(
 ) -> None:
     await create(root)
     request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=[path]))
-    code, info, message = await refusal(root.stub.UpdateNode(request))
+    code, info, message = await expect_rpc_error(root.stub.UpdateNode(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "update_mask")
     assert problem in message
 
@@ -163,7 +163,7 @@ async def test_stale_etag_is_rejected_with_the_current_etag(root: Controller) ->
         )
     )
 
-    code, info, _ = await refusal(
+    code, info, _ = await expect_rpc_error(
         root.stub.UpdateNode(
             node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", etag=old.etag, spec=node_pb2.NodeSpec()))
         )
@@ -174,7 +174,7 @@ async def test_stale_etag_is_rejected_with_the_current_etag(root: Controller) ->
 
 
 async def test_a_version_without_a_component_is_rejected(root: Controller) -> None:
-    _, info, message = await refusal(create(root, desired_state={"target_version": "2"}))
+    _, info, message = await expect_rpc_error(create(root, desired_state={"target_version": "2"}))
     assert info.metadata["field"] == "desired_state.target_version"
     assert "components.NAME.target_version" in message
 
@@ -226,7 +226,7 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
     cleared = (await change(["desired_state.components"])).node.desired_state
     assert cleared == node_pb2.DesiredState(policy="base")
 
-    code, info, _ = await refusal(change())
+    code, info, _ = await expect_rpc_error(change())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
 
 
@@ -244,7 +244,9 @@ async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None
 async def test_request_id_reused_for_a_different_request_is_rejected(root: Controller) -> None:
     await create(root, "n1", request_id="r-1")
 
-    code, info, _ = await refusal(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1")))
+    code, info, _ = await expect_rpc_error(
+        root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1"))
+    )
 
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
@@ -257,12 +259,12 @@ async def test_retried_deletion_returns_the_original_result(root: Controller) ->
     again = await root.stub.DeleteNode(request)
 
     assert again.receipt.repeated_request
-    code, _, _ = await refusal(root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1")))
+    code, _, _ = await expect_rpc_error(root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_unknown_durability_level_is_rejected(root: Controller) -> None:
-    code, _, message = await refusal(
+    code, _, message = await expect_rpc_error(
         root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", durable_at="edge-a1"))
     )
 
@@ -278,7 +280,7 @@ async def test_read_mask_omits_other_fields(root: Controller) -> None:
     )
 
     assert reply.node == node_pb2.Node(id="n1", spec=node_pb2.NodeSpec(region="north"))
-    code, info, _ = await refusal(
+    code, info, _ = await expect_rpc_error(
         root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1", read_mask=FieldMask(paths=["nonsense"])))
     )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "read_mask")
@@ -302,13 +304,15 @@ async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Cont
     assert again.receipt.repeated_request
     listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain="edge-a1"))
     assert not listed.nodes
-    code, info, _ = await refusal(root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2")))
+    code, info, _ = await expect_rpc_error(
+        root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2"))
+    )
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
 
 
 async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         config = node_pb2.DesiredState()
         config.components["app"].configuration.update({"a": 1})
         both = node_pb2.DesiredState(components=app("v2"))
@@ -323,7 +327,7 @@ async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -
         assert allowed.node.unconfirmed
         assert not allowed.node.authority.HasField("last_authoritative_update_time")
         for desired in (node_pb2.DesiredState(components=app("v2")), both):
-            code, info, _ = await refusal(
+            code, info, _ = await expect_rpc_error(
                 zone.stub.UpdateNode(
                     node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
                 )
@@ -334,7 +338,7 @@ async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -
 
 async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         zone.scripted.up.add("global-control")
         zone.scripted.answer = node_pb2.CreateNodeResponse(node=node_pb2.Node(id="there")).SerializeToString()
 
@@ -350,12 +354,12 @@ async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: 
 
 async def test_node_reports_its_conflicting_values(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
-    async with zone_served(tmp_path, autonomy) as (zone, root):
+    async with serve_zone(tmp_path, autonomy) as (zone, root):
         await create(zone)
         root.submit(
             lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(region="south"), principal="user:x")
         )
-        await hand_over(root, zone)
+        await replicate_log(root, zone)
 
         node = (await zone.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
 

@@ -17,7 +17,7 @@ from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
 from tests.support.fakes.memory_channel import MemoryLink
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.neighbours import Neighbours, request_for
 from tools.lab.waiting import until
 
@@ -53,19 +53,19 @@ class Fleet(Neighbours):
         return await self.as_root(at, "ExplainOutage", **{"name": NAME, **fields})
 
     async def by_outage(self, at: str) -> list[set[str]]:
-        """Returns what was `decided` in each outage."""
+        """Returns the `decided_resources` of each outage."""
         outages = (await self.as_root(at, "ListOutages", name=NAME)).outages
-        return [decided(await self.report(at, time=o.start_time.ToJsonString())) for o in outages]
+        return [decided_resources(await self.report(at, time=o.start_time.ToJsonString())) for o in outages]
 
 
-def decided(report: Any) -> set[str]:
+def decided_resources(report: Any) -> set[str]:
     """Returns the ids of the resources; those decided above the link with "^"."""
     return {"^" * d.upstream + d.entry.record.resource.rpartition("/")[2] for d in report.decisions}
 
 
 @pytest.fixture
 async def fleet(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Fleet]:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         link = MemoryLink(tree.add("region", "global").address)
         tree.add(ZONE, "region", dial=link.address, sync=getattr(request, "param", None))
@@ -107,13 +107,13 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         command = {"targets": {"nodes": ["n1"]}, "action": {"ping": {}}}
         issued = (await fleet.as_root("region", "IssueCommand", **command)).command
         report = await fleet.report("region")
-        assert decided(report) == {"^n1", f"^{issued.id}"}
+        assert decided_resources(report) == {"^n1", f"^{issued.id}"}
         assert "changes made at zone-a-control or on its side of the link may be missing" in report.gaps[0]
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
     for at in ENDS:
         report = await fleet.report(at)
-        assert decided(report) == {"n1", "^n1", f"^{issued.id}"}
+        assert decided_resources(report) == {"n1", "^n1", f"^{issued.id}"}
         assert {
             (each.upstream, each.entry.record.principal, change.old_value, change.new_value)
             for each in report.decisions
@@ -161,7 +161,7 @@ async def test_stopped_controller_learns_of_the_outage_from_its_peer(fleet: Flee
     await fleet.wait(3)
     for at in (*ENDS, "global"):
         assert await fleet.by_outage(at) == [{"alone", "^top"}]
-    assert "^top" in decided(await fleet.report(ZONE, name="domains/region"))
+    assert "^top" in decided_resources(await fleet.report(ZONE, name="domains/region"))
 
 
 @pytest.mark.parametrize("fleet", [SyncSection("periodic", 20.0)], indirect=True)
@@ -190,7 +190,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     await fleet.wait(12)
     for at in ("region", "global"):
         report = await fleet.report(at)
-        assert decided(report) & {"carried", "left"} == {"carried"}
+        assert decided_resources(report) & {"carried", "left"} == {"carried"}
         assert "is between syncs" in report.gaps[0]
 
 
@@ -204,7 +204,7 @@ async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitte
     for at in ENDS:
         request = request_for("ExplainOutage", {"name": NAME})
         (report,) = (await fleet.call("olga", at, "ExplainOutage", request)).replies
-        assert decided(report) == {"^n1"}
+        assert decided_resources(report) == {"^n1"}
         assert "inherited changes from global, region are not shown" in report.gaps[0]
         request.page_token = encode_token(query_digest(request), "1/99/x")
         assert "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
@@ -250,8 +250,8 @@ async def test_both_sides_list_upstream_tokens_and_rules(fleet: Fleet) -> None:
         key = Key(ZONE, "join-tokens/t", JOIN_TOKEN)
         token = JOIN_TOKEN.message(spec={"node": "n9"})
         await fleet.tree["region"].submit(lambda p: p.write(*key, token, principal="user:root"))
-    assert decided(await fleet.report("region")) == {"^supply-policy"}
-    assert decided(await fleet.report(ZONE)) == {"^region", "^t"}
+    assert decided_resources(await fleet.report("region")) == {"^supply-policy"}
+    assert decided_resources(await fleet.report(ZONE)) == {"^region", "^t"}
 
 
 async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fleet) -> None:
@@ -267,5 +267,5 @@ async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fle
     await fleet.wait(5)
     for at in ENDS:
         report = await fleet.report(at)
-        assert not decided(report)
+        assert not decided_resources(report)
         assert "events that global-control wrote during the outage arrived after it" in "".join(report.gaps)

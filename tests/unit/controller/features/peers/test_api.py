@@ -20,17 +20,17 @@ from souverix.internal.v1.bundle_pb2 import Manifest
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
 @pytest.fixture
-async def top(federation: Federation) -> Controller:
+async def top(federation: UnlinkedFederation) -> Controller:
     return await federation.start_root()
 
 
@@ -53,7 +53,7 @@ def view(**fields: Any) -> PeerView:
 
 
 async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshness(
-    federation: Federation, top: Controller
+    federation: UnlinkedFederation, top: Controller
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
@@ -78,7 +78,7 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
 
 
 async def test_streams_report_received_and_applied_positions_and_blockers(
-    federation: Federation, top: Controller
+    federation: UnlinkedFederation, top: Controller
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
@@ -136,7 +136,7 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None
 
 
 async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
-    federation: Federation, top: Controller
+    federation: UnlinkedFederation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
@@ -150,7 +150,9 @@ async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
     assert parent.lag.backlog.ListFields()
 
 
-async def test_status_reports_leader_fencing_token_and_log_head(federation: Federation, top: Controller) -> None:
+async def test_status_reports_leader_fencing_token_and_log_head(
+    federation: UnlinkedFederation, top: Controller
+) -> None:
     agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
     for agent in agents:
         await top.create_node(agent.node)
@@ -173,7 +175,7 @@ async def test_status_reports_leader_fencing_token_and_log_head(federation: Fede
     assert status.HasField("sync")
 
 
-async def test_sync_now_reports_each_step_and_finishes_in_sync(federation: Federation, top: Controller) -> None:
+async def test_sync_now_reports_each_step_and_finishes_in_sync(federation: UnlinkedFederation, top: Controller) -> None:
     child = await federation.start_below(top, "region-a-control", "region-a")
     child.scripted.views = [view(phase=SyncPhase.HANDSHAKE, debt=None), view()]
     steps = [step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())]

@@ -17,7 +17,7 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, domain_pb2
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
@@ -33,7 +33,7 @@ def is_told(place: Any, action: str, times: int) -> bool:
 
 
 async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         await top.start()
         state = top.replica.state

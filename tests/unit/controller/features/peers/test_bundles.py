@@ -18,11 +18,11 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
+from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files, serve_enrollment
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.gated_log import GatedLog
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
@@ -40,7 +40,7 @@ OTHERS = bundle_pb2.Manifest(exporter="other-control", counter=1)
 
 
 async def test_export_is_audited_before_any_data_is_sent(tmp_path: Path) -> None:
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         tls = zone.federation.client_tls(DOMAIN)
         async with open_channel(zone.federation.address(DOMAIN), (), tls) as channel:
             call = Stub(channel).ExportBundle(controller_pb2.ExportBundleRequest(for_auditors=True), timeout=DEADLINE_S)
@@ -83,7 +83,7 @@ def brought(stub: Any, data: bytes) -> Any:
     return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
 
 
-def received(zone: Controller) -> int:
+def count_received(zone: Controller) -> int:
     """Events of the root that the zone's log holds."""
     return sum(
         held.received
@@ -94,10 +94,10 @@ def received(zone: Controller) -> int:
 
 async def test_interrupted_import_is_audited_and_resumes(tmp_path: Path) -> None:
     log = GatedLog(tmp_path / "zone.sqlite")
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         root = await federation.start_root()
         zone = await federation.start_below(root, "edge-a1-control", "edge-a1", open_log=lambda: log)
-        data, held_before = await written_for(root, zone), received(zone)
+        data, held_before = await written_for(root, zone), count_received(zone)
         log.gate.clear()
         call = brought(zone.stub, data)
         async for reply in call:
@@ -113,7 +113,7 @@ async def test_interrupted_import_is_audited_and_resumes(tmp_path: Path) -> None
         assert broken_off.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
         assert broken_off.principal == "user:anonymous"
         assert broken_off.resource.startswith("bundles/")
-        taken = received(zone) - held_before
+        taken = count_received(zone) - held_before
         assert 0 < taken < COMMITS * POLICIES_A_COMMIT
         assert f" {taken} events applied" in broken_off.message
         # Until all of it is here, the peer's word of what it holds is not taken down either.

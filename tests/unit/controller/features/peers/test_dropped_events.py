@@ -20,10 +20,10 @@ from federation.state.state import FederationState
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import controller_below, root_controller
+from tests.support.fakes.federation_fixture import child_controller, root_controller
 from tests.support.fakes.federation_store import MemoryStore
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 ZONE = "edge-zone-a1"
@@ -37,7 +37,7 @@ def items(at: Controller, later_ms: int = 0) -> list[Condition]:
 
 
 async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root()
         zone = await federation.start_below(top, "zone", ZONE)
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
@@ -68,7 +68,7 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     remembered = MAX_EXAMPLES + 5
     monkeypatch.setattr("federation.state.dropped_events.MAX_TRACKED_EVENTS", remembered)
     root = root_controller()
-    zone = controller_below(root, "zone", ZONE)
+    zone = child_controller(root, "zone", ZONE)
     for number in range(remembered + 5):
         zone.write_policy(ZONE, "v1", subject=f"policies/p{number}", principal="controller:zone")
     root.receive_from(zone)

@@ -22,9 +22,9 @@ from federation.events.names import format_event_name
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, event_log_pb2, node_pb2, options_pb2
-from tests.unit.controller.blocked_runs import DISCARD, ZONE_STREAM, blocked_run, decide, root
+from tests.unit.controller.blocked_runs import DISCARD, ZONE_STREAM, blocked_run, root, write_batch_decision
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, THEIRS, neighbours
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, THEIRS, serve_sibling_domains
 
 __all__ = ["blocked_run", "root"]
 
@@ -73,7 +73,7 @@ async def test_only_declared_types_have_a_value(root: Controller) -> None:
 
 
 async def test_placement_does_not_reveal_a_hidden_domain(tmp_path: Path) -> None:
-    async with neighbours(tmp_path) as top:
+    async with serve_sibling_domains(tmp_path) as top:
         await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
         request = controller_pb2.ListLogEventsRequest(resource="nodes/own")
         events = (await top.stub.ListLogEvents(request, **ALICE)).events
@@ -183,7 +183,7 @@ async def test_unapplied_and_discarded_events_are_marked(root: Controller, block
     assert event_log_pb2.LogEventState.Name(event.state) == expected_state
     assert event.state_reason == batch.reason
 
-    await decide(root, blocked_run, DISCARD)
+    await write_batch_decision(root, blocked_run, DISCARD)
     event = (await root.api.get_log_event(request, as_caller())).event
     assert (event.state, event.state_reason) == (event_log_pb2.LOG_EVENT_STATE_VOID, "DISCARDED")
 

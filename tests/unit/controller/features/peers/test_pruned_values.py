@@ -12,7 +12,7 @@ from federation.storage.retention import prune_commits
 from federation.writes.stream_revocation import build_revocation, get_valid_positions
 from souverix.v1 import node_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 KEY = Key("zone", "nodes/n1", NODE_SPEC)
@@ -24,7 +24,7 @@ async def replay(controller: Controller) -> None:
 
 
 async def test_the_region_returns_a_value_that_the_root_has_pruned(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         root = await federation.start_root()
         region = await federation.start_below(root, "region-control", "region")
         zone = await federation.start_below(region, "zone-control", "zone")

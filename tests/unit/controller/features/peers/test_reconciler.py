@@ -12,25 +12,25 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, domain_pb2, policy_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.waiting import until
 
 POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
 @pytest.fixture
-async def top(federation: Federation) -> Controller:
+async def top(federation: UnlinkedFederation) -> Controller:
     return await federation.start_root()
 
 
 @pytest.fixture
-async def zone(federation: Federation, top: Controller) -> Controller:
+async def zone(federation: UnlinkedFederation, top: Controller) -> Controller:
     return await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
 
@@ -97,7 +97,7 @@ async def test_a_quarantined_run_is_audited_with_its_reason(top: Controller, zon
 
 
 async def test_a_conflict_found_after_a_restart_is_still_recorded(
-    federation: Federation, top: Controller, zone: Controller
+    federation: UnlinkedFederation, top: Controller, zone: Controller
 ) -> None:
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")

@@ -13,18 +13,18 @@ from federation.errors import DomainOutOfScope, FederationError, InvalidWrite, W
 from federation.rules.root_succession import sign_succession
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
 Chain = Sequence[signing_key_pb2.RootSuccession]
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
-def lengthened(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
+def extend_chain(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
     roots = top.state.keys.roots
     return [*roots.successions, sign_succession(roots.successions, roots.genesis_hash, old, new)]
 
@@ -38,11 +38,11 @@ async def state(at: Controller, chain: Chain, **fields: object) -> signing_key_p
     return reply
 
 
-async def shown(at: Controller) -> Any:
+async def get_root_chain(at: Controller) -> Any:
     return await at.api.get_root_chain(signing_key_pb2.GetRootChainRequest(), as_caller())
 
 
-async def refused(at: Controller, chain: Chain) -> FederationError:
+async def expect_chain_rejected(at: Controller, chain: Chain) -> FederationError:
     before = at.state.next_offset
     with pytest.raises(FederationError) as error:
         await state(at, chain)
@@ -50,13 +50,13 @@ async def refused(at: Controller, chain: Chain) -> FederationError:
     return error.value
 
 
-async def test_chain_is_published_once_and_audited(federation: Federation) -> None:
+async def test_chain_is_published_once_and_audited(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
     new = Ed25519Signer.generate()
-    chain = lengthened(top, federation.root, new)
+    chain = extend_chain(top, federation.root, new)
     assert (await state(top, chain)).published_count == 1
     assert (await state(top, chain)).published_count == 0
-    found = await shown(top)
+    found = await get_root_chain(top)
     assert list(found.chain.successions) == chain
     assert found.configured_public_key == federation.root.public_key
     assert found.current_public_key == new.public_key
@@ -64,7 +64,7 @@ async def test_chain_is_published_once_and_audited(federation: Federation) -> No
     assert len(top.audited("souverix.v1.SigningKeyService/PublishRootChain")) == 1
 
 
-async def test_longer_chain_publishes_only_its_new_successions(federation: Federation) -> None:
+async def test_longer_chain_publishes_only_its_new_successions(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
     second, third, fourth = (Ed25519Signer.generate() for _ in range(3))
     chain = [*await federation.rotate_root(top, second)]
@@ -73,55 +73,55 @@ async def test_longer_chain_publishes_only_its_new_successions(federation: Feder
     chain.append(sign_succession(chain, named, third, fourth))
     assert (await state(top, chain)).published_count == 2
     assert (await state(top, chain[:1])).published_count == 0
-    assert (await shown(top)).current_public_key == fourth.public_key
+    assert (await get_root_chain(top)).current_public_key == fourth.public_key
 
 
-async def test_validate_only_writes_nothing(federation: Federation) -> None:
+async def test_validate_only_writes_nothing(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
-    chain = lengthened(top, federation.root, Ed25519Signer.generate())
+    chain = extend_chain(top, federation.root, Ed25519Signer.generate())
     before = top.state.next_offset
     assert (await state(top, chain, validate_only=True)).published_count == 1
     assert top.state.next_offset == before
-    assert not (await shown(top)).chain.successions
+    assert not (await get_root_chain(top)).chain.successions
 
 
-async def test_retried_request_is_recognized(federation: Federation) -> None:
+async def test_retried_request_is_recognized(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
-    chain = lengthened(top, federation.root, Ed25519Signer.generate())
+    chain = extend_chain(top, federation.root, Ed25519Signer.generate())
     await state(top, chain, request_id="r1")
     assert (await state(top, chain, request_id="r1")).receipt.repeated_request
 
 
-async def test_invalid_or_forked_chain_is_rejected(federation: Federation) -> None:
+async def test_invalid_or_forked_chain_is_rejected(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
     thief, new = Ed25519Signer.generate(), Ed25519Signer.generate()
-    good = lengthened(top, federation.root, new)
-    assert isinstance(await refused(top, []), InvalidWrite)
+    good = extend_chain(top, federation.root, new)
+    assert isinstance(await expect_chain_rejected(top, []), InvalidWrite)
     unsigned = signing_key_pb2.RootSuccession()
     unsigned.CopyFrom(good[0])
     unsigned.endorsement = good[0].acceptance
-    error = await refused(top, [unsigned])
+    error = await expect_chain_rejected(top, [unsigned])
     assert isinstance(error, InvalidWrite)
     assert error.metadata["why"] == "ROOT_SUCCESSION_SIGNATURE_INVALID"
-    assert isinstance(await refused(top, lengthened(top, thief, new)), InvalidWrite)
+    assert isinstance(await expect_chain_rejected(top, extend_chain(top, thief, new)), InvalidWrite)
     of_another = sign_succession([], bytes(32), federation.root, new)
-    assert isinstance(await refused(top, [of_another]), InvalidWrite)
+    assert isinstance(await expect_chain_rejected(top, [of_another]), InvalidWrite)
     await state(top, good)
     fork = sign_succession([], good[0].genesis_hash, federation.root, thief)
-    error = await refused(top, [fork])
+    error = await expect_chain_rejected(top, [fork])
     assert isinstance(error, WrongState)
     assert "cannot be replaced" in str(error)
-    assert (await shown(top)).current_public_key == new.public_key
+    assert (await get_root_chain(top)).current_public_key == new.public_key
 
 
-async def test_child_cannot_publish_successions_but_receives_them(federation: Federation) -> None:
+async def test_child_cannot_publish_successions_but_receives_them(federation: UnlinkedFederation) -> None:
     top = await federation.start_root()
     zone = await federation.start_below(top, "zone-control", "zone")
     new = Ed25519Signer.generate()
-    chain = lengthened(top, federation.root, new)
-    assert isinstance(await refused(zone, chain), DomainOutOfScope)
+    chain = extend_chain(top, federation.root, new)
+    assert isinstance(await expect_chain_rejected(zone, chain), DomainOutOfScope)
     await state(top, chain)
     await zone.receive_from(top)
-    found = await shown(zone)
+    found = await get_root_chain(zone)
     assert found.current_public_key == new.public_key
     assert found.configured_public_key == federation.root.public_key

@@ -19,15 +19,15 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
@@ -39,7 +39,7 @@ class Tree:
 
 
 @pytest.fixture
-async def tree(federation: Federation) -> Tree:
+async def tree(federation: UnlinkedFederation) -> Tree:
     top = await federation.start_root()
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, ZONE_CONTROL, ZONE)
@@ -47,7 +47,7 @@ async def tree(federation: Federation) -> Tree:
     return Tree(top, region, zone)
 
 
-def sealing(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
+def revoke_request(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     fields.setdefault("controller", ZONE_CONTROL)
     fields.setdefault("reason", "taken over")
     return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ async def test_seal_covers_all_applied_events(tree: Tree) -> None:
         )
     await tree.region.receive_from(tree.zone)
 
-    reply = await tree.region.api.revoke_controller(sealing(), as_caller())
+    reply = await tree.region.api.revoke_controller(revoke_request(), as_caller())
 
     key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
@@ -75,7 +75,7 @@ async def test_seal_covers_all_applied_events(tree: Tree) -> None:
 
 
 async def test_validate_only_writes_nothing(tree: Tree) -> None:
-    reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
+    reply = await tree.region.api.revoke_controller(revoke_request(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
     assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == ""
 
@@ -83,10 +83,10 @@ async def test_validate_only_writes_nothing(tree: Tree) -> None:
 @pytest.mark.parametrize(
     ("request_", "error"),
     [
-        (sealing(controller="nobody"), NotFound),
-        (sealing(controller="Not An Id"), InvalidWrite),
-        (sealing(reason=""), InvalidWrite),
-        (sealing(controller="global-control"), WrongState),
+        (revoke_request(controller="nobody"), NotFound),
+        (revoke_request(controller="Not An Id"), InvalidWrite),
+        (revoke_request(reason=""), InvalidWrite),
+        (revoke_request(controller="global-control"), WrongState),
     ],
 )
 async def test_invalid_seal_target_is_rejected(
@@ -98,7 +98,7 @@ async def test_invalid_seal_target_is_rejected(
 
 async def test_only_the_parents_master_of_record_can_seal(tree: Tree) -> None:
     with pytest.raises((AuthorityError, DomainOutOfScope)):
-        await tree.zone.api.revoke_controller(sealing(), as_caller())
+        await tree.zone.api.revoke_controller(revoke_request(), as_caller())
 
 
 async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> None:
@@ -106,7 +106,7 @@ async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> 
     forged = Caller("user:admin", f"controller:{ZONE_CONTROL}", 5.0, (ZONE_CONTROL,))
     method = "/souverix.v1.SigningKeyService"
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
-    for name, request in (("RevokeController", sealing()), ("GrantSigningKey", grant)):
+    for name, request in (("RevokeController", revoke_request()), ("GrantSigningKey", grant)):
         with pytest.raises(DomainOutOfScope):
             await tree.region.host.local_calls.execute(f"{method}/{name}", request.SerializeToString(), forged)
     assert tree.region.audited(f"{method[1:]}/RevokeController")
@@ -145,7 +145,7 @@ def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
     )
 
 
-async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
+async def list_unapplied_batches(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
     reply = await controller.api.list_unapplied_batches(
         controller_pb2.ListUnappliedBatchesRequest(domain=ZONE), as_caller()
     )
@@ -155,7 +155,7 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
 async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     run = zone_run(tree, Ed25519Signer.generate())
     assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is Receipt.ACCEPTED
-    [shown] = await held(tree.region)
+    [shown] = await list_unapplied_batches(tree.region)
     assert (shown.state, shown.reason) == (controller_pb2.BATCH_STATE_PENDING, "KEY_UNKNOWN")
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
     assert shown.size_bytes > 0
@@ -168,7 +168,7 @@ async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     )
 
     assert reply.receipt.domain
-    assert await held(tree.region) == []
+    assert await list_unapplied_batches(tree.region) == []
     assert "nodes/n1" in set(tree.region.state.iter_subjects(ZONE, "nodes"))
     [audited] = tree.region.audited("souverix.v1.ControllerService/DecideUnappliedBatch")
     assert audited.principal
@@ -179,7 +179,7 @@ async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
     run.seal.signature = bytes(64)
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
     assert receipt is Receipt.QUARANTINED
-    [shown] = await held(tree.region)
+    [shown] = await list_unapplied_batches(tree.region)
     assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
     request = controller_pb2.DecideUnappliedBatchRequest(name=shown.name, reason="forged")
     for decision, error in ((0, InvalidWrite), (controller_pb2.BATCH_DECISION_ACCEPT, WrongState)):
@@ -190,7 +190,7 @@ async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
     request.decision = controller_pb2.BATCH_DECISION_DISCARD
     await tree.region.api.decide_unapplied_batch(request, as_caller())
 
-    assert await held(tree.region) == []
+    assert await list_unapplied_batches(tree.region) == []
 
 
 @pytest.mark.parametrize(

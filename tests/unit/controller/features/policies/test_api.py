@@ -13,7 +13,7 @@ from federation.writes.domains import full_autonomy
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone, write_report
 from tools.lab.waiting import DEADLINE_S
 
 NAME = "domains/global/policies/p1"
@@ -43,11 +43,11 @@ async def test_created_policy_records_its_author(root: Controller) -> None:
 
 async def test_duplicate_id_is_rejected_and_a_deleted_id_can_be_reused(root: Controller) -> None:
     await create(root)
-    code, info, _ = await refusal(create(root))
+    code, info, _ = await expect_rpc_error(create(root))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, NAME)
 
     await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME))
-    code, _, _ = await refusal(root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME)))
+    code, _, _ = await expect_rpc_error(root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME)))
     assert code is grpc.StatusCode.NOT_FOUND
     assert (await create(root)).spec.version == "v1"
 
@@ -57,7 +57,7 @@ async def test_labels_are_limited_on_every_resource(root: Controller) -> None:
     update = policy_pb2.UpdatePolicyRequest(policy=labelled)
     assert (await root.stub.UpdatePolicy(update)).policy.spec.labels == {"team": "core"}
     update.policy.spec.labels.update({str(number): "" for number in range(64)})
-    code, info, _ = await refusal(root.stub.UpdatePolicy(update))
+    code, info, _ = await expect_rpc_error(root.stub.UpdatePolicy(update))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.labels")
 
 
@@ -68,7 +68,7 @@ async def test_stale_etag_is_rejected(root: Controller) -> None:
     )
     new = (await root.stub.UpdatePolicy(update)).policy
 
-    code, info, _ = await refusal(root.stub.UpdatePolicy(update))
+    code, info, _ = await expect_rpc_error(root.stub.UpdatePolicy(update))
 
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
     assert info.metadata["etag"] == new.etag
@@ -149,7 +149,7 @@ async def test_invalid_field_is_reported(root: Controller) -> None:
             "spec.tags[0]",
         ),
     ):
-        code, info, _ = await refusal(root.stub.CreatePolicy(request))
+        code, info, _ = await expect_rpc_error(root.stub.CreatePolicy(request))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
@@ -233,7 +233,7 @@ async def test_watch_sends_state_changes_and_deletions_and_resumes(root: Control
 
 async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
-    async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
+    async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         plain = policy_pb2.CreatePolicyRequest(
             domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="x")
         )
@@ -242,7 +242,7 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
         )
 
         reply = await zone.stub.CreatePolicy(plain)
-        code, info, _ = await refusal(zone.stub.CreatePolicy(versioned))
+        code, info, _ = await expect_rpc_error(zone.stub.CreatePolicy(versioned))
 
         assert reply.policy.unconfirmed
         assert reply.receipt.unconfirmed
@@ -251,7 +251,7 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
 
 
 async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path) -> None:
-    async with zone_served(tmp_path, full_autonomy()) as (zone, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (zone, root):
         created = await zone.stub.CreatePolicy(
             policy_pb2.CreatePolicyRequest(domain="edge-a1", policy_id="p1", spec=policy_pb2.PolicySpec(version="zone"))
         )
@@ -260,7 +260,7 @@ async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path)
                 "edge-a1", "policies/p1", POLICY, policy_pb2.PolicySpec(version="above"), principal="user:x"
             )
         )
-        await hand_over(root, zone)
+        await replicate_log(root, zone)
 
         policy = (await zone.stub.GetPolicy(policy_pb2.GetPolicyRequest(name="domains/edge-a1/policies/p1"))).policy
 
@@ -292,5 +292,5 @@ async def test_policy_warnings_consider_the_nodes_that_it_applies_to(root: Contr
         ("2.0", node_pb2.RUNTIME_HEALTH_FAILED, advice_pb2.ADVICE_UNSAFE),
     ):
         runtime = node_pb2.RuntimeState(health=health)
-        await report(root, node_pb2.ActualState(components=running_app(version), runtime=runtime))
+        await write_report(root, node_pb2.ActualState(components=running_app(version), runtime=runtime))
         assert "1" in await advised(expected)

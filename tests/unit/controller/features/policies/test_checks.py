@@ -39,7 +39,7 @@ from federation.events.identifiers import Aspect, Key
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.rollouts.two_people import write
+from tests.unit.controller.features.rollouts.two_people import write_unchecked
 from tests.unit.controller.rpc.cut_off_zone import (
     ADMIN,
     EXISTS,
@@ -49,9 +49,9 @@ from tests.unit.controller.rpc.cut_off_zone import (
     READER,
     ROOT_OPERATOR,
     ZONE,
-    CutOffZone,
-    binding,
-    cut_off_zone,
+    PartitionedZone,
+    role_binding_spec,
+    run_partitioned_zone,
 )
 
 NODE = "nodes/n1"
@@ -60,13 +60,13 @@ MINE = {"target_version": "mine"}
 LEAVING = "exempting a node from the enforced policy domains/.*/policies/pin"
 READING = "requires the viewer role in domain global"
 
-Way = Callable[[CutOffZone, Caller], Awaitable[object]]
+Way = Callable[[PartitionedZone, Caller], Awaitable[object]]
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
+async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
     """The root enforces "pin" on n1, and has the policy "core" for other nodes."""
-    async with cut_off_zone(tmp_path) as zone:
+    async with run_partitioned_zone(tmp_path) as zone:
         pin = policy_pb2.PolicySpec(enforced=True, tags=["pci"], components=app("pinned", {"mode": "strict"}))
         await zone.declare(Key(ROOT, "policies/pin", POLICY), pin)
         core = policy_pb2.PolicySpec(tags=["core"], components=app(configuration={"token": "of-the-root"}))
@@ -75,7 +75,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
         yield zone
 
 
-async def create(zone: CutOffZone, caller: Caller, node: str, **fields: Any) -> Any:
+async def create(zone: PartitionedZone, caller: Caller, node: str, **fields: Any) -> Any:
     request = node_pb2.CreateNodeRequest(node_id=node, **fields)
     return await NodeWrites(zone.here.replica).create_node(request, caller)
 
@@ -84,46 +84,46 @@ def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNode
     return node_pb2.UpdateNodeRequest(node={"name": node, **fields}, update_mask={"paths": [path]})
 
 
-async def update(zone: CutOffZone, caller: Caller, path: str, node: str = NODE, **fields: Any) -> Any:
+async def update(zone: PartitionedZone, caller: Caller, path: str, node: str = NODE, **fields: Any) -> Any:
     return await NodeWrites(zone.here.replica).update_node(update_of(path, node, **fields), caller)
 
 
-async def delete(zone: CutOffZone, caller: Caller, node: str = NODE) -> Any:
+async def delete(zone: PartitionedZone, caller: Caller, node: str = NODE) -> Any:
     request = node_pb2.DeleteNodeRequest(name=node)
     return await NodeWrites(zone.here.replica).delete_node(request, caller)
 
 
-async def move(zone: CutOffZone, caller: Caller, domain: str) -> Any:
+async def move(zone: PartitionedZone, caller: Caller, domain: str) -> Any:
     request = node_pb2.MoveNodeRequest(name=NODE, domain=domain)
     return await NodeWrites(zone.here.replica).move_node(request, caller)
 
 
-async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
+async def subdomain(zone: PartitionedZone, domain: str, parent: str = ZONE) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
     await zone.here.api.create_domain(request, ADMIN)
 
 
-async def require_approval(zone: CutOffZone) -> None:
+async def require_approval(zone: PartitionedZone) -> None:
     changed = {"name": f"domains/{ZONE}", "spec": {"requires_approval": True}}
     await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=changed), ADMIN)
     await zone.top.receive_from(zone.here)
 
 
-async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
+async def command(zone: PartitionedZone, caller: Caller, **apply: Any) -> Any:
     request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"apply_config": apply})
     return await CommandService(zone.here.replica).issue_command(request, caller)
 
 
-async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
+async def policy(zone: PartitionedZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
     return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(request, caller)
 
 
-async def configure(zone: CutOffZone, caller: Caller, document: dict[str, Any]) -> Any:
+async def configure(zone: PartitionedZone, caller: Caller, document: dict[str, Any]) -> Any:
     return await command(zone, caller, components={"app": {"document": document}})
 
 
-async def job(zone: CutOffZone, caller: Caller, **components: Any) -> Any:
+async def job(zone: PartitionedZone, caller: Caller, **components: Any) -> Any:
     spec = {"action": {"apply_config": {"components": components}}}
     return await zone.here.api.create_job(job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller)
 
@@ -137,13 +137,13 @@ WAYS_OUT: dict[str, Way] = {
 
 
 @pytest.mark.parametrize("way", WAYS_OUT)
-async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(zone: CutOffZone, way: str) -> None:
+async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(zone: PartitionedZone, way: str) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await WAYS_OUT[way](zone, ADMIN)
     await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
 
 
-async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: CutOffZone) -> None:
+async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: PartitionedZone) -> None:
     await create(zone, OPERATOR, "n2")
     items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
@@ -159,14 +159,14 @@ async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: 
     ids=["tags", "deletion"],
 )
 async def test_restoring_a_value_cannot_bypass_enforcement(
-    zone: CutOffZone, aspect: Aspect, loser: Any, winner: Any
+    zone: PartitionedZone, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
     with pytest.raises(AccessDenied, match=LEAVING):
         await zone.here.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_node_that_references_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
+async def test_node_that_references_an_enforced_policy_stays_under_it(zone: PartitionedZone) -> None:
     await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
     for way in (
         update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
@@ -176,7 +176,7 @@ async def test_node_that_references_an_enforced_policy_stays_under_it(zone: CutO
             await way
 
 
-async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: CutOffZone) -> None:
+async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: PartitionedZone) -> None:
     await create(zone, ADMIN, "n2", spec={"tags": ["new"]})
     await require_approval(zone)
     enforced = policy_pb2.PolicySpec(enforced=True, tags=["new"], components=app("pinned"))
@@ -185,35 +185,35 @@ async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: C
         await update(zone, ADMIN, "spec.tags", "nodes/n2", spec={})
 
 
-async def test_unapproved_policy_with_the_same_id_does_not_replace_an_enforced_policy(zone: CutOffZone) -> None:
+async def test_unapproved_policy_with_the_same_id_does_not_replace_an_enforced_policy(zone: PartitionedZone) -> None:
     await policy(zone, ADMIN, "pin", components=app("mine"), strategy={"needs_approval": True})
     await update(zone, ADMIN, "desired_state.policy", desired_state={"policy": "pin"})
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, ADMIN, "spec.tags", spec={})
 
 
-async def test_a_node_cannot_leave_the_stable_revision_of_an_enforced_policy(zone: CutOffZone) -> None:
+async def test_a_node_cannot_leave_the_stable_revision_of_an_enforced_policy(zone: PartitionedZone) -> None:
     widened = policy_pb2.PolicySpec(enforced=True, components=app("pinned"), strategy={})
     await zone.declare(Key(ROOT, "policies/pin", POLICY), widened)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, ADMIN, "spec.tags", spec={})
 
 
-async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(zone: CutOffZone) -> None:
+async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_rollout(zone: PartitionedZone) -> None:
     staged = policy_pb2.PolicySpec(enforced=True, tags=["pci"], components=app("next"), strategy={})
     await zone.declare(Key(ROOT, "policies/pin", POLICY), staged)
     with pytest.raises(AccessDenied, match=LEAVING):
         await offer(zone, ADMIN, "first", content("6"))
 
 
-async def test_local_declaration_cannot_override_an_enforced_policy(zone: CutOffZone) -> None:
+async def test_local_declaration_cannot_override_an_enforced_policy(zone: PartitionedZone) -> None:
     await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
     await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})
     await update(zone, ADMIN, "spec.component_type", spec={"component_type": "other"})
     assert effective_state(zone.here.state, ZONE, NODE).desired.components == app("pinned", {"mode": "strict"})
 
 
-async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: CutOffZone) -> None:
+async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: PartitionedZone) -> None:
     for name, priority, document in (
         ("pin", 0, {"tls": {"on": True}, "debug": None}),
         ("other-keys", 1, {"site": 1}),
@@ -243,31 +243,31 @@ async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: CutOffZon
             await way
 
 
-async def test_higher_priority_enforced_policy_cannot_bypass_enforcement(zone: CutOffZone) -> None:
+async def test_higher_priority_enforced_policy_cannot_bypass_enforcement(zone: PartitionedZone) -> None:
     lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, components=app("lab"))
     await zone.declare(Key(ROOT, "policies/lab", POLICY), lab)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})
 
 
-async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(zone: CutOffZone) -> None:
+async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(zone: PartitionedZone) -> None:
     for domain, parent in (("hall", ZONE), ("rack", "hall"), ("yard", ZONE)):
         await subdomain(zone, domain, parent)
     await move(zone, OPERATOR, "rack")
     mover = Caller("user:mover", "")
     for key, body in (
-        (Key("rack", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
-        (Key("yard", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
+        (Key("rack", "bindings/b", ROLE_BINDING), role_binding_spec(Role.OPERATOR, mover.principal)),
+        (Key("yard", "bindings/b", ROLE_BINDING), role_binding_spec(Role.OPERATOR, mover.principal)),
         (Key("hall", "policies/pin", POLICY), policy_pb2.PolicySpec(enforced=True, constraints={})),
     ):
         await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
-        await write(zone.here, key, body)
+        await write_unchecked(zone.here, key, body)
     with pytest.raises(AccessDenied, match="enforced policy domains/hall/policies/pin"):
         await move(zone, mover, "yard")
     await move(zone, OPERATOR, "yard")
 
 
-async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(zone: CutOffZone) -> None:
+async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(zone: PartitionedZone) -> None:
     await subdomain(zone, "hall")
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await zone.here.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
@@ -283,19 +283,19 @@ WAYS_IN: dict[str, Way] = {
 
 
 @pytest.mark.parametrize("way", WAYS_IN)
-async def test_hidden_policy_cannot_be_read_through_a_node(zone: CutOffZone, way: str) -> None:
+async def test_hidden_policy_cannot_be_read_through_a_node(zone: PartitionedZone, way: str) -> None:
     with pytest.raises(AccessDenied, match=READING):
         await WAYS_IN[way](zone, ADMIN)
     await WAYS_IN[way](zone, READER)
 
 
-async def test_hidden_stable_revision_cannot_be_read_through_its_selector(zone: CutOffZone) -> None:
+async def test_hidden_stable_revision_cannot_be_read_through_its_selector(zone: PartitionedZone) -> None:
     await zone.declare(Key(ROOT, "policies/core", POLICY), policy_pb2.PolicySpec(tags=["new"], strategy={}))
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", spec={"tags": ["core"]})
 
 
-async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(zone: CutOffZone) -> None:
+async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(zone: PartitionedZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
@@ -303,7 +303,7 @@ async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(zo
         await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
 
 
-async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(zone: CutOffZone) -> None:
+async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(zone: PartitionedZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
@@ -312,7 +312,7 @@ async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 
 
-async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(zone: CutOffZone) -> None:
+async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(zone: PartitionedZone) -> None:
     everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
@@ -338,17 +338,17 @@ def content(digit: str, component: str = "app") -> artifact_pb2.ArtifactSpec:
     )
 
 
-async def offer(zone: CutOffZone, caller: Caller, name: str, spec: Any) -> None:
+async def offer(zone: PartitionedZone, caller: Caller, name: str, spec: Any) -> None:
     request = artifact_pb2.CreateArtifactRequest(domain=ZONE, artifact_id=name, spec=spec)
     await Artifacts(zone.here.replica).create(request, caller)
 
 
-async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
+async def gate(zone: PartitionedZone, caller: Caller, **spec: Any) -> None:
     request = artifact_pb2.UpdateSupplyPolicyRequest(policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec})
     await SupplyPolicyMethods(zone.here.replica).update(request, caller)
 
 
-async def test_zone_cannot_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
+async def test_zone_cannot_choose_the_content_of_an_enforced_version(zone: PartitionedZone) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await offer(zone, ADMIN, "first", content("6"))
     await zone.declare(Key(ROOT, "artifacts/pinned", ARTIFACT), content("1"))
@@ -360,7 +360,7 @@ async def test_zone_cannot_choose_the_content_of_an_enforced_version(zone: CutOf
         await offer(zone, ROOT_OPERATOR, "second", content("6"))
 
 
-async def test_zone_cannot_block_an_enforced_version(zone: CutOffZone) -> None:
+async def test_zone_cannot_block_an_enforced_version(zone: PartitionedZone) -> None:
     closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
     with pytest.raises(AccessDenied, match=LEAVING):
         await gate(zone, ADMIN, enforcement=closed)
@@ -382,7 +382,7 @@ async def test_zone_cannot_block_an_enforced_version(zone: CutOffZone) -> None:
 
 
 async def test_write_reads_one_node_per_group_of_equivalent_nodes(
-    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+    zone: PartitionedZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
     batch = node_pb2.BatchCreateNodesRequest(items=items)
@@ -404,7 +404,7 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
 
 
 async def test_check_sees_node_changes_before_the_read_model_does(
-    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+    zone: PartitionedZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await update(zone, FLEET_ADMIN, "spec.tags", spec={})
     await zone.here.replica.nodes.catch_up()

@@ -18,7 +18,14 @@ from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import ADMIN, ALICE, OLGA, add_node, serving_people, write
+from tests.unit.controller.features.rollouts.two_people import (
+    ADMIN,
+    ALICE,
+    OLGA,
+    add_node,
+    serve_with_rbac,
+    write_unchecked,
+)
 from tests.unit.controller.harness import Controller
 
 NAME = "domains/zone/policies/p"
@@ -33,36 +40,36 @@ NODES: dict[str, dict[str, Any]] = {
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_people(tmp_path) as served:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_with_rbac(tmp_path) as served:
         await create(served, "domains/region/policies/q", tags=["core"], components=app(configuration={"c": 1}))
         for node, fields in NODES.items():
             await add_node(served, node, **fields)
         yield served
 
 
-async def create(served: Controller, name: str, **spec: Any) -> None:
+async def create(controller: Controller, name: str, **spec: Any) -> None:
     _, domain, _, policy = name.split("/")
     request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=spec)
-    await served.stub.CreatePolicy(request, **ADMIN)
+    await controller.stub.CreatePolicy(request, **ADMIN)
 
 
-async def preview(served: Controller, name: str = NAME, by: Any = ALICE, **fields: Any) -> Any:
-    return await served.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=name, **fields), **by)
+async def preview(controller: Controller, name: str = NAME, by: Any = ALICE, **fields: Any) -> Any:
+    return await controller.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=name, **fields), **by)
 
 
-async def assert_denied(served: Controller, name: str, by: Any, **fields: Any) -> None:
+async def assert_denied(controller: Controller, name: str, by: Any, **fields: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await preview(served, name, by, **fields)
+        await preview(controller, name, by, **fields)
     assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_preview_matches_the_changes_of_the_write(served: Controller) -> None:
+async def test_preview_matches_the_changes_of_the_write(controller: Controller) -> None:
     def desired(node: str) -> Any:
-        return effective_state(served.replica.state, "zone", f"nodes/{node}").desired
+        return effective_state(controller.replica.state, "zone", f"nodes/{node}").desired
 
     chance, specs = random.Random(1), dict[str, Any]({NAME: {"components": app("1")}})
-    await create(served, NAME, **specs[NAME])
+    await create(controller, NAME, **specs[NAME])
     names = [NAME, "domains/zone/policies/q", "domains/region/policies/p"]
     for _ in range(40):
         name = chance.choice(names)
@@ -77,18 +84,18 @@ async def test_preview_matches_the_changes_of_the_write(served: Controller) -> N
         }
         if name in specs and chance.random() < 0.3:
             spec = None
-        shown = await preview(served, name, ADMIN, spec=spec)
+        shown = await preview(controller, name, ADMIN, spec=spec)
         before = {node: desired(node) for node in NODES}
         if spec is None:
-            await served.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name), **ADMIN)
+            await controller.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=name), **ADMIN)
             del specs[name]
         elif name in specs:
             update = policy_pb2.UpdatePolicyRequest(
                 policy={"name": name, "spec": spec}, update_mask={"paths": ["spec"]}
             )
-            await served.stub.UpdatePolicy(update, **ADMIN)
+            await controller.stub.UpdatePolicy(update, **ADMIN)
         else:
-            await create(served, name, **specs.setdefault(name, spec))
+            await create(controller, name, **specs.setdefault(name, spec))
         changed = {(n, *each) for n in NODES for each in changes_between("", before[n], desired(n))}
         assert changed == {
             (node, f".{each.field}", each.old_value, each.new_value)
@@ -99,10 +106,10 @@ async def test_preview_matches_the_changes_of_the_write(served: Controller) -> N
         assert shown.changed_node_count == len({each[0] for each in changed})
 
 
-async def test_preview_reports_declarations_that_override_the_policy(served: Controller) -> None:
+async def test_preview_reports_declarations_that_override_the_policy(controller: Controller) -> None:
     stronger = "domains/region/policies/strict"
-    await create(served, stronger, enforced=True, tags=["lab"], components=app("5"))
-    shown = await preview(served, spec={"components": app("1", {"a": 1, "b": 1})})
+    await create(controller, stronger, enforced=True, tags=["lab"], components=app("5"))
+    shown = await preview(controller, spec={"components": app("1", {"a": 1, "b": 1})})
     assert {(e.field, e.overridden_by, *e.nodes) for e in shown.effects if e.overridden_by} == {
         ("components.app.target_version", stronger, "tagged"),
         ("components.app.target_version", "node", "own"),
@@ -110,59 +117,61 @@ async def test_preview_reports_declarations_that_override_the_policy(served: Con
     }
 
 
-async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(served: Controller) -> None:
-    await create(served, NAME, tags=["lab"])
+async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(controller: Controller) -> None:
+    await create(controller, NAME, tags=["lab"])
     secret = policy_pb2.PolicySpec(tags=["lab"], components=app(configuration={"key": f"{PREFIX}abc"}))
-    await write(served, Key("zone", "policies/p", POLICY), secret)
-    assert [each.old_value for each in (await preview(served)).effects] == ['"(hidden)"']
-    await create(served, "domains/zone/policies/q", components=app("1"))
-    await assert_denied(served, "domains/zone/policies/q", ALICE)
-    await assert_denied(served, NAME, ALICE, spec={"enforced": True}, preceding=[{"name": "domains/zone/policies/q"}])
-    await assert_denied(served, NAME, ALICE, preceding=[{"name": "domains/region/policies/q"}])
+    await write_unchecked(controller, Key("zone", "policies/p", POLICY), secret)
+    assert [each.old_value for each in (await preview(controller)).effects] == ['"(hidden)"']
+    await create(controller, "domains/zone/policies/q", components=app("1"))
+    await assert_denied(controller, "domains/zone/policies/q", ALICE)
+    await assert_denied(
+        controller, NAME, ALICE, spec={"enforced": True}, preceding=[{"name": "domains/zone/policies/q"}]
+    )
+    await assert_denied(controller, NAME, ALICE, preceding=[{"name": "domains/region/policies/q"}])
 
 
-async def test_only_a_user_who_may_edit_sees_the_inherited_values_that_an_edit_uncovers(served: Controller) -> None:
-    await create(served, "domains/global/policies/base", components=app("1", {"a": "upstream"}))
-    await create(served, NAME, components=app(configuration={"a": "local"}))
+async def test_only_a_user_who_may_edit_sees_the_inherited_values_that_an_edit_uncovers(controller: Controller) -> None:
+    await create(controller, "domains/global/policies/base", components=app("1", {"a": "upstream"}))
+    await create(controller, NAME, components=app(configuration={"a": "local"}))
 
-    shown = await preview(served, by=OLGA, spec={"components": app("2", {"a": "new"})})
+    shown = await preview(controller, by=OLGA, spec={"components": app("2", {"a": "new"})})
     assert shown.changed_node_count == 4
     assert "upstream" not in str(shown)
-    await assert_denied(served, NAME, OLGA)
+    await assert_denied(controller, NAME, OLGA)
     await assert_denied(
-        served,
+        controller,
         "domains/zone/policies/guess",
         OLGA,
         spec={"components": app(configuration={"a": "guess"})},
         preceding=[{"name": NAME}],
     )
-    assert "upstream" in str(await preview(served, by=ALICE))
+    assert "upstream" in str(await preview(controller, by=ALICE))
 
 
 async def test_equal_nodes_share_a_sample_unless_their_domains_have_different_policies(
-    served: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def counts(**fields: Any) -> tuple[int, int]:
         spec = {"components": app("1"), "tags": ["edge"]}
-        shown = await preview(served, "domains/global/policies/p", ADMIN, spec=spec, **fields)
+        shown = await preview(controller, "domains/global/policies/p", ADMIN, spec=spec, **fields)
         return shown.changed_node_count, shown.node_count - shown.examined_node_count
 
     monkeypatch.setattr(effects, "MAX_SAMPLES", 1)
     for domain in ("region", "zone"):
-        await add_node(served, f"in-{domain}", domain, spec={"tags": ["edge", domain]})
+        await add_node(controller, f"in-{domain}", domain, spec={"tags": ["edge", domain]})
     assert await counts() == (2, 0)
 
     local = {"components": app("7")}
     assert await counts(thorough=True, preceding=[{"name": NAME, "spec": local}]) == (1, 0)
-    await create(served, NAME, **local)
+    await create(controller, NAME, **local)
     assert await counts(thorough=True) == (1, 0)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SAMPLES", 1), ("MAX_READING_S", 0)])
 async def test_preview_counts_unexamined_nodes(
-    served: Controller, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+    controller: Controller, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(effects, limit, value)
-    shown = await preview(served, spec={"components": app("1")})
+    shown = await preview(controller, spec={"components": app("1")})
     assert (shown.changed_node_count, shown.examined_node_count, shown.node_count) == (4, 5, 6)
-    assert not (await preview(served, "domains/other/policies/p", spec={})).ByteSize()
+    assert not (await preview(controller, "domains/other/policies/p", spec={})).ByteSize()

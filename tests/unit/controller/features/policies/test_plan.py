@@ -16,10 +16,10 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import APP, app, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import create, submit
+from tests.unit.controller.features.lifecycle.node_steps import draft_node, submit
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 
 V2 = app("2.0")
 DOWNGRADE = "app will be downgraded from 3.0 to 2.0"
@@ -28,7 +28,7 @@ DOWNGRADE = "app will be downgraded from 3.0 to 2.0"
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller whose policy `p` declares version 1.0. Only version 2.0 has an artifact."""
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p", spec={"components": app("1.0")})
         await served.stub.CreatePolicy(request)
         await publish(served, "2.0")
@@ -85,7 +85,7 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
 
 
 async def test_a_plan_includes_nodes_that_were_just_created(controller: Controller) -> None:
-    await submit(controller, *(partial(create, node=f"n{number}") for number in range(100)))
+    await submit(controller, *(partial(draft_node, node=f"n{number}") for number in range(100)))
     assert waves_in(await preview(controller)) == [(0, 100)]
 
 
@@ -138,7 +138,7 @@ async def test_ambiguous_version_order_is_not_called_a_downgrade(controller: Con
 
 
 async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(controller: Controller) -> None:
-    _, info, _ = await refusal(publish(controller, "3.0", " "))
+    _, info, _ = await expect_rpc_error(publish(controller, "3.0", " "))
     assert info.metadata["field"] == "spec.irreversible_reason"
     await publish(controller, "3.0", "it migrates")
     await add(controller, "n1")

@@ -21,7 +21,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, CutOffZone, cut_off_zone
+from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, PartitionedZone, run_partitioned_zone
 
 NODE = "nodes/n1"
 BUILT_IN_LABELS = {"souverix/node.id": "n1", "souverix/node.domain": ZONE}
@@ -29,8 +29,8 @@ FILES: dict[str, Any] = {"souverix/files": {"a": ""}}
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
-    async with cut_off_zone(tmp_path) as zone:
+async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
+    async with run_partitioned_zone(tmp_path) as zone:
         for name, tags in (("base", []), ("core", ["core"])):
             spec = policy_pb2.PolicySpec(tags=tags, components=app(configuration={name: 1}))
             await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
@@ -39,7 +39,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
         yield zone
 
 
-async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
+async def preview(zone: PartitionedZone, caller: Caller, **changes: Any) -> Any:
     request = policy_pb2.PreviewNodeRequest(name=NODE, **changes)
     reply = await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).preview_node(
         request, caller
@@ -47,7 +47,7 @@ async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
     return dict(reply.components[0].configuration.items())
 
 
-async def test_preview_matches_the_result_of_the_write(zone: CutOffZone) -> None:
+async def test_preview_matches_the_result_of_the_write(zone: PartitionedZone) -> None:
     for number, (enforced, priority) in enumerate((e, p) for e in (False, True) for p in (2, 2, 1, 3)):
         spec = policy_pb2.PolicySpec(enforced=enforced, priority=priority, components=app(configuration={"n": number}))
         shown = await preview(zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}])
@@ -56,7 +56,7 @@ async def test_preview_matches_the_result_of_the_write(zone: CutOffZone) -> None
         assert shown == await preview(zone, ADMIN)
 
 
-async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> None:
+async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: PartitionedZone) -> None:
     assert await preview(zone, OPERATOR, desired_state={"components": app(configuration={"own": 2})}) == {
         "base": 1,
         "own": 2,
@@ -71,14 +71,14 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
             await preview(zone, OPERATOR, **{field: value})
 
 
-async def test_labels_are_sent_only_with_templated_configuration(zone: CutOffZone) -> None:
+async def test_labels_are_sent_only_with_templated_configuration(zone: PartitionedZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon", **BUILT_IN_LABELS})):
         apply = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(document=document)})
         add_labels(zone.here.replica.state, ZONE, NODE, apply)
         assert dict(apply.labels.values) == labels
 
 
-async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone: CutOffZone) -> None:
+async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone: PartitionedZone) -> None:
     spec = artifact_pb2.ArtifactSpec(component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True)
     await zone.declare(Key(ROOT, "artifacts/web", ARTIFACT), spec)
 

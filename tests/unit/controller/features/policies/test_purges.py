@@ -15,17 +15,17 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.moves.moving_zone import call, refusal
+from tests.unit.controller.features.moves.moving_zone import call_rpc, rpc_error_text
 from tests.unit.controller.features.rollouts.rollout_steps import OK, add_nodes
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 OLD, NEW = f"domains/{ROOT}/policies/old", f"domains/{ROOT}/policies/new"
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_root(tmp_path) as served:
         await add_nodes(served, "n1")
         await report(served, "removed")
         yield served
@@ -35,64 +35,64 @@ def web(updater: str) -> Any:
     return {"components": {"web": {"updater": updater}}}
 
 
-async def report(served: Controller, updater: str) -> None:
+async def report(controller: Controller, updater: str) -> None:
     actual = node_pb2.ActualState(applications={"updaters": ["files"]}, runtime={"health": OK})
     actual.components.add(name="web", is_application=True, updater=updater, health=OK)
     actual.report_time.GetCurrentTime()
-    await served.write(Key(ROOT, "nodes/n1", ACTUAL_STATE), actual)
+    await controller.write(Key(ROOT, "nodes/n1", ACTUAL_STATE), actual)
 
 
-async def create(served: Controller, policy: str, updater: str) -> None:
+async def create(controller: Controller, policy: str, updater: str) -> None:
     spec = web(updater) | {"priority": int(policy == "new")}
-    await call(served, "CreatePolicy", domain=ROOT, policy_id=policy, spec=spec)
+    await call_rpc(controller, "CreatePolicy", domain=ROOT, policy_id=policy, spec=spec)
 
 
-async def declare(served: Controller, node: str, override: Any) -> None:
-    await call(served, "UpdateNode", node={"name": f"nodes/{node}", "desired_state": override})
+async def declare(controller: Controller, node: str, override: Any) -> None:
+    await call_rpc(controller, "UpdateNode", node={"name": f"nodes/{node}", "desired_state": override})
 
 
-async def test_policy_change_cannot_reactivate_a_purge(served: Controller) -> None:
-    await create(served, "old", "purged")
-    await create(served, "new", "files")
-    assert OLD in await refusal(served, "DeletePolicy", name=NEW)
+async def test_policy_change_cannot_reactivate_a_purge(controller: Controller) -> None:
+    await create(controller, "old", "purged")
+    await create(controller, "new", "files")
+    assert OLD in await rpc_error_text(controller, "DeletePolicy", name=NEW)
     # Of equal priorities, the name that sorts last wins.
     for name, spec in ((NEW, {"tags": ["x"]}), (NEW, {"priority": -1}), (OLD, {"priority": 1})):
-        assert OLD in await refusal(served, "UpdatePolicy", policy={"name": name, "spec": spec})
+        assert OLD in await rpc_error_text(controller, "UpdatePolicy", policy={"name": name, "spec": spec})
     for updater in ("removed", "purged"):
-        await call(served, "UpdatePolicy", policy={"name": NEW, "spec": web(updater)})
-    await call(served, "DeletePolicy", name=NEW)
+        await call_rpc(controller, "UpdatePolicy", policy={"name": NEW, "spec": web(updater)})
+    await call_rpc(controller, "DeletePolicy", name=NEW)
 
 
-async def test_node_change_cannot_reactivate_a_purge(served: Controller) -> None:
-    await create(served, "old", "purged")
-    await declare(served, "n1", web("files"))
+async def test_node_change_cannot_reactivate_a_purge(controller: Controller) -> None:
+    await create(controller, "old", "purged")
+    await declare(controller, "n1", web("files"))
     mask = {"paths": ["desired_state"]}
-    assert OLD in await refusal(served, "UpdateNode", node={"name": "nodes/n1"}, update_mask=mask)
-    await declare(served, "n1", web("purged"))
+    assert OLD in await rpc_error_text(controller, "UpdateNode", node={"name": "nodes/n1"}, update_mask=mask)
+    await declare(controller, "n1", web("purged"))
 
 
-async def test_purge_remains_in_effect_until_its_replacement_is_stable(served: Controller) -> None:
-    await create(served, "old", "purged")
-    await create(served, "new", "files")
+async def test_purge_remains_in_effect_until_its_replacement_is_stable(controller: Controller) -> None:
+    await create(controller, "old", "purged")
+    await create(controller, "new", "files")
     pending = web("removed") | {"strategy": {"needs_approval": True}}
-    await call(served, "UpdatePolicy", policy={"name": OLD, "spec": pending})
-    assert OLD in await refusal(served, "DeletePolicy", name=NEW)
+    await call_rpc(controller, "UpdatePolicy", policy={"name": OLD, "spec": pending})
+    assert OLD in await rpc_error_text(controller, "DeletePolicy", name=NEW)
 
 
-async def test_enforced_configuration_does_not_reinstall_removed_software(served: Controller) -> None:
+async def test_enforced_configuration_does_not_reinstall_removed_software(controller: Controller) -> None:
     """It needs no approval, and no autonomy for versions."""
-    await create(served, "old", "files")
-    await declare(served, "n1", web("removed"))
+    await create(controller, "old", "files")
+    await declare(controller, "n1", web("removed"))
     spec = {"enforced": True, "components": {"web": {"configuration": {"tls": True}}}}
-    await call(served, "CreatePolicy", domain=ROOT, policy_id="new", spec=spec)
-    assert effective_state(served.replica.state, ROOT, "nodes/n1").desired.components["web"].updater == "removed"
+    await call_rpc(controller, "CreatePolicy", domain=ROOT, policy_id="new", spec=spec)
+    assert effective_state(controller.replica.state, ROOT, "nodes/n1").desired.components["web"].updater == "removed"
 
 
-async def test_a_write_that_cannot_expose_a_purge_reads_no_other_policy(served: Controller) -> None:
-    await create(served, "old", "purged")
+async def test_a_write_that_cannot_expose_a_purge_reads_no_other_policy(controller: Controller) -> None:
+    await create(controller, "old", "purged")
     spec = {"components": {"web": {"updater": "files", "configuration": {"tls": True}}}}
     with mock.patch.object(ProposalSnapshot, "siblings", autospec=True, side_effect=ProposalSnapshot.siblings) as read:
-        await create(served, "new", "files")
-        await call(served, "UpdatePolicy", policy={"name": NEW, "spec": spec})
+        await create(controller, "new", "files")
+        await call_rpc(controller, "UpdatePolicy", policy={"name": NEW, "spec": spec})
     subjects = {each.args[1].subject for each in read.call_args_list}
     assert subjects & {"policies/old", "policies/new"} == {"policies/new"}

@@ -22,123 +22,125 @@ from tests.unit.controller.features.rollouts.two_people import (
     ALICE,
     NAME,
     approve,
-    control,
-    edit,
+    control_rollout,
+    create_artifact,
+    edit_policy,
     get_policy,
-    offer,
-    serving_people,
-    start,
-    write,
+    serve_with_rbac,
+    start_rollout,
+    write_unchecked,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 DIGEST = f"sha256:{'a' * 64}"
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zone's only node has never connected, so no staged revision becomes stable by itself."""
-    async with serving_people(tmp_path) as controller:
+    async with serve_with_rbac(tmp_path) as controller:
         await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain="zone", node_id="n1"), **ADMIN)
         yield controller
 
 
-async def revisions(served: Controller) -> list[policy_pb2.PolicyRevision]:
+async def revisions(controller: Controller) -> list[policy_pb2.PolicyRevision]:
     request = policy_pb2.ListPolicyRevisionsRequest(name=NAME)
-    return list((await served.stub.ListPolicyRevisions(request, **ALICE)).revisions)
+    return list((await controller.stub.ListPolicyRevisions(request, **ALICE)).revisions)
 
 
-async def promote(served: Controller) -> str:
-    revision = (await get_policy(served)).latest_revision
-    if draft := draft_promotion(served.replica.state, RolloutId("zone", "r1", revision), 1):
-        await write(served, *draft)
+async def promote(controller: Controller) -> str:
+    revision = (await get_policy(controller)).latest_revision
+    if draft := draft_promotion(controller.replica.state, RolloutId("zone", "r1", revision), 1):
+        await write_unchecked(controller, *draft)
     return revision
 
 
-def delete_artifact(served: Controller, artifact: str) -> Any:
+def delete_artifact(controller: Controller, artifact: str) -> Any:
     request = artifact_pb2.DeleteArtifactRequest(name=f"domains/zone/artifacts/{artifact}")
-    return served.stub.DeleteArtifact(request, **ADMIN)
+    return controller.stub.DeleteArtifact(request, **ADMIN)
 
 
-async def test_a_deleted_policy_keeps_its_history_and_undo_restores_it(served: Controller) -> None:
-    await start(served, strategy=None)
-    await served.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME), **ALICE)
-    assert [each.deleted for each in await revisions(served)] == [True, False]
-    await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, validate_only=True)
-    restored = await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE)
-    policy = await get_policy(served)
+async def test_a_deleted_policy_keeps_its_history_and_undo_restores_it(controller: Controller) -> None:
+    await start_rollout(controller, strategy=None)
+    await controller.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME), **ALICE)
+    assert [each.deleted for each in await revisions(controller)] == [True, False]
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, validate_only=True)
+    restored = await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE)
+    policy = await get_policy(controller)
     assert (dict(policy.spec.components), policy.stable_revision) == (app("2.0"), restored)
-    assert len(await revisions(served)) == 3
+    assert len(await revisions(controller)) == 3
 
 
-async def test_a_watch_shows_that_an_abort_degrades_the_policy(served: Controller) -> None:
-    await start(served)
-    watch = served.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="zone"), **ALICE)
+async def test_a_watch_shows_that_an_abort_degrades_the_policy(controller: Controller) -> None:
+    await start_rollout(controller)
+    watch = controller.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="zone"), **ALICE)
     assert not (await watch.read()).changed.degraded_reason
     assert (await watch.read()).bookmark
-    revision = await control(served, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE, reason="it leaks")
+    revision = await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_ABORT, ALICE, reason="it leaks")
     while (step := await watch.read()).bookmark:
         pass
     watch.cancel()
     assert step.changed.degraded_reason == f"revision {revision} was aborted by user:alice: it leaks"
 
 
-async def test_the_history_shows_an_approver_that_an_undo_skips_waves(served: Controller) -> None:
-    await start(served)
-    [first] = await revisions(served)
-    await control(served, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True)
-    assert (await revisions(served))[0].cause == f"undo to {first.id}, skipping waves"
+async def test_the_history_shows_an_approver_that_an_undo_skips_waves(controller: Controller) -> None:
+    await start_rollout(controller)
+    [first] = await revisions(controller)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, revision=first.id, skip_waves=True)
+    assert (await revisions(controller))[0].cause == f"undo to {first.id}, skipping waves"
 
 
-async def test_a_repeated_pause_replaces_only_the_same_users_pause(served: Controller) -> None:
-    await start(served)
+async def test_a_repeated_pause_replaces_only_the_same_users_pause(controller: Controller) -> None:
+    await start_rollout(controller)
     for by, reason in ((ADMIN, "other"), (ALICE, "first"), (ALICE, "second")):
-        await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
-        await served.clock.advance(seconds=1)
-    stops = read_policy_history(served.replica.state, "zone", "r1").revisions[0].marks.stops
+        await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
+        await controller.clock.advance(seconds=1)
+    stops = read_policy_history(controller.replica.state, "zone", "r1").revisions[0].marks.stops
     assert {each.reason for each in stops} == {"other", "second"}
 
 
 @pytest.mark.parametrize(("field", "value"), [("on_failure", "ignore"), ("soak_time", {"seconds": 10**11})])
-async def test_an_invalid_strategy_is_rejected_and_changes_nothing(served: Controller, field: str, value: Any) -> None:
-    await start(served)
-    before = await revisions(served)
-    code, _, text = await refusal(edit(served, components=app("3"), strategy={field: value}))
+async def test_an_invalid_strategy_is_rejected_and_changes_nothing(
+    controller: Controller, field: str, value: Any
+) -> None:
+    await start_rollout(controller)
+    before = await revisions(controller)
+    code, _, text = await expect_rpc_error(edit_policy(controller, components=app("3"), strategy={field: value}))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert f"spec.strategy.{field}" in text
-    assert await revisions(served) == before
+    assert await revisions(controller) == before
 
 
-async def test_a_changed_release_pauses_the_revision_until_a_retry(served: Controller) -> None:
-    await start(served)
-    await offer(served, "zone", "late", "2.0", "a")
-    [paused] = await revisions(served)
+async def test_a_changed_release_pauses_the_revision_until_a_retry(controller: Controller) -> None:
+    await start_rollout(controller)
+    await create_artifact(controller, "zone", "late", "2.0", "a")
+    [paused] = await revisions(controller)
     assert paused.state == policy_pb2.REVISION_STATE_PAUSED
     assert "rollout retry zone/r1" in paused.reason
-    assert "has changed" in (await refusal(approve(served)))[2]
-    await control(served, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
-    retried, _ = await revisions(served)
+    assert "has changed" in (await expect_rpc_error(approve(controller)))[2]
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
+    retried, _ = await revisions(controller)
     assert (retried.state, dict(retried.release_digests)) == (policy_pb2.REVISION_STATE_PROGRESSING, {"app": DIGEST})
 
 
-async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(served: Controller) -> None:
-    state, assignment = served.replica.state, Key("zone", "nodes/n1", NODE_ASSIGNMENT)
-    await offer(served, "zone", "old", "2.0", "a")
-    await start(served)
-    first = await promote(served)
-    await edit(served, components=app("3.0"))
-    assert f"revision {first} of {NAME}" in (await refusal(delete_artifact(served, "old")))[2]
+async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(controller: Controller) -> None:
+    state, assignment = controller.replica.state, Key("zone", "nodes/n1", NODE_ASSIGNMENT)
+    await create_artifact(controller, "zone", "old", "2.0", "a")
+    await start_rollout(controller)
+    first = await promote(controller)
+    await edit_policy(controller, components=app("3.0"))
+    assert f"revision {first} of {NAME}" in (await expect_rpc_error(delete_artifact(controller, "old")))[2]
     assert await find_rollback_payloads(state, "global") == {DIGEST: NAME}
 
-    await write(served, assignment, NODE_ASSIGNMENT.message(pins={NAME: first}))
+    await write_unchecked(controller, assignment, NODE_ASSIGNMENT.message(pins={NAME: first}))
     for minor in range(EARLIER_REVISIONS + 1):
-        await promote(served)
-        await edit(served, components=app(f"4.{minor}"))
-    assert "nodes/n1 has version 2.0" in (await refusal(delete_artifact(served, "old")))[2]
+        await promote(controller)
+        await edit_policy(controller, components=app(f"4.{minor}"))
+    assert "nodes/n1 has version 2.0" in (await expect_rpc_error(delete_artifact(controller, "old")))[2]
     assert await find_rollback_payloads(state, "global") == {DIGEST: "nodes/n1"}
     assert [each.release.digest for each in await find_required_content(state, "zone")] == [DIGEST]
 
-    await write(served, assignment, NODE_ASSIGNMENT.message())
+    await write_unchecked(controller, assignment, NODE_ASSIGNMENT.message())
     assert await find_rollback_payloads(state, "global") == {}
-    await delete_artifact(served, "old")
+    await delete_artifact(controller, "old")

@@ -14,9 +14,9 @@ from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.support.builders.components import app, app_of, running_app
+from tests.support.builders.components import app, declared_app, running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.lifecycle.node_steps import create, submit
+from tests.unit.controller.features.lifecycle.node_steps import draft_node, submit
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -31,7 +31,7 @@ TAIL, COMPLETED = rollout_pb2.ROLLOUT_STATE_TAIL, rollout_pb2.ROLLOUT_STATE_COMP
 ABORTED = rollout_pb2.ROLLOUT_STATE_ABORTED
 
 
-def report(proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK) -> None:
+def write_report(proposal: Proposal, node: str, version: str = "1.0", update: Any = None, health: Any = OK) -> None:
     """Writes a node's report. `update` is the state of its last update, to version 2.0."""
     state = node_pb2.ActualState(
         components=running_app(version, health=health),
@@ -43,7 +43,7 @@ def report(proposal: Proposal, node: str, version: str = "1.0", update: Any = No
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 
-def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
+def write_link_state(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
     state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{'LIVE' if is_live else 'AUTONOMOUS'}")
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
@@ -53,7 +53,7 @@ async def add_nodes(controller: Controller, *nodes: str, is_live: bool = True) -
     # A leader that is still starting would take these links for its predecessor's, and wait for their heartbeats.
     await controller.clock.idle()
     for node in nodes:
-        writes = create, partial(link, is_live=is_live), report
+        writes = draft_node, partial(write_link_state, is_live=is_live), write_report
         await submit(controller, *(partial(write, node=node) for write in writes))
 
 
@@ -61,13 +61,13 @@ def _spec(components: Any, strategy: dict[str, Any]) -> policy_pb2.PolicySpec:
     return policy_pb2.PolicySpec(components=components, strategy={"soak_time": NO_TIME, **strategy})
 
 
-async def start(controller: Controller, policy_id: str = "r1", target: Any = V2, **strategy: Any) -> None:
+async def start_rollout(controller: Controller, policy_id: str = "r1", target: Any = V2, **strategy: Any) -> None:
     """Creates a staged policy with the components `target`."""
     request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy_id, spec=_spec(target, strategy))
     await controller.stub.CreatePolicy(request)
 
 
-async def edit(controller: Controller, target: Any = V2, name: str = NAME, **strategy: Any) -> None:
+async def edit_policy(controller: Controller, target: Any = V2, name: str = NAME, **strategy: Any) -> None:
     """Replaces a policy's components and strategy."""
     policy = policy_pb2.Policy(name=name, spec=_spec(target, strategy))
     await controller.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy, update_mask={"paths": ["spec"]}))
@@ -79,78 +79,80 @@ async def start_job(controller: Controller, action: Any = None, ttl: timedelta |
     await controller.stub.CreateJob(job_pb2.CreateJobRequest(domain=ROOT, job_id="j1", spec=spec))
 
 
-async def declare(controller: Controller, node: str, override: node_pb2.DesiredState) -> None:
+async def set_node_override(controller: Controller, node: str, override: node_pb2.DesiredState) -> None:
     changed = node_pb2.Node(name=f"nodes/{node}", desired_state=override)
     await controller.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=changed))
 
 
-async def restrict(controller: Controller, **spec: Any) -> None:
+async def set_constraints(controller: Controller, **spec: Any) -> None:
     """Replaces the root domain's constraints and freezes."""
     domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=spec)
     mask = {"paths": ["spec.constraints", "spec.freezes"]}
     await controller.stub.UpdateDomain(domain_pb2.UpdateDomainRequest(domain=domain, update_mask=mask))
 
 
-async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
+async def get_rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name))
     found: rollout_pb2.Rollout = reply.rollout
     return found
 
 
-async def explained(controller: Controller, name: str = NAME, **fields: Any) -> rollout_pb2.ExplainRolloutResponse:
+async def explain_rollout(
+    controller: Controller, name: str = NAME, **fields: Any
+) -> rollout_pb2.ExplainRolloutResponse:
     request = rollout_pb2.ExplainRolloutRequest(name=name, **fields)
     reply: rollout_pb2.ExplainRolloutResponse = await controller.stub.ExplainRollout(request)
     return reply
 
 
-async def control(controller: Controller, action: Any, name: str = NAME, **fields: Any) -> None:
+async def control_rollout(controller: Controller, action: Any, name: str = NAME, **fields: Any) -> None:
     await controller.stub.ControlRollout(rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields))
 
 
-def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
+def get_assigned_spec(controller: Controller, node: str) -> node_pb2.DesiredState:
     """Returns the merge of a node's pinned revisions and its override."""
     return Assignments(controller.replica.state, ROOT).read_node(f"nodes/{node}").effective.desired
 
 
-def updating(controller: Controller, version: str = "2.0") -> list[str]:
+def nodes_assigned_version(controller: Controller, version: str = "2.0") -> list[str]:
     """Returns the nodes that are assigned a version."""
     nodes = sorted(each.removeprefix("nodes/") for each in controller.replica.state.iter_subjects(ROOT, "nodes"))
-    return [node for node in nodes if app_of(assigned(controller, node)).target_version == version]
+    return [node for node in nodes if declared_app(get_assigned_spec(controller, node)).target_version == version]
 
 
-def steps(controller: Controller, node: str) -> list[Step]:
+def list_steps(controller: Controller, node: str) -> list[Step]:
     return list(read_assignment(controller.replica.state, ROOT, f"nodes/{node}").steps)
 
 
 def step_state(controller: Controller, node: str) -> StepPhase | None:
     """Returns the state of a node's last step."""
-    return next((StepPhase(each.state) for each in reversed(steps(controller, node))), None)
+    return next((StepPhase(each.state) for each in reversed(list_steps(controller, node))), None)
 
 
-async def until_shown(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
+async def wait_for_rollout_state(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout is in a state, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
-        while (shown := await rollout(controller, name)).state != state:  # noqa: ASYNC110
+        while (shown := await get_rollout(controller, name)).state != state:  # noqa: ASYNC110
             await asyncio.sleep(0.25)
     return shown
 
 
 async def respond(controller: Controller, node: str, to: str, expected: StepPhase, **fields: Any) -> None:
     """Waits until a node is assigned the version `to`, writes its report, and waits for the step's state."""
-    await until(lambda: node in updating(controller, to))
+    await until(lambda: node in nodes_assigned_version(controller, to))
     await controller.clock.advance(seconds=0.01)
-    await submit(controller, partial(report, node=node, **fields))
+    await submit(controller, partial(write_report, node=node, **fields))
     await until(lambda: step_state(controller, node) is expected)
 
 
-async def update(controller: Controller, *nodes: str, version: str = "2.0") -> None:
+async def report_update_success(controller: Controller, *nodes: str, version: str = "2.0") -> None:
     for node in nodes:
         await respond(controller, node, version, StepPhase.SUCCEEDED, version=version)
 
 
-async def fall_back(controller: Controller, node: str) -> None:
+async def report_rollback(controller: Controller, node: str) -> None:
     await respond(controller, node, "2.0", StepPhase.FAILED, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
-async def crash(controller: Controller, node: str) -> None:
+async def report_crash(controller: Controller, node: str) -> None:
     await respond(controller, node, "2.0", StepPhase.STUCK, version="2.0", health=FAILED)

@@ -21,22 +21,22 @@ from tests.unit.controller.features.rollouts.two_people import (
     V2,
     add_node,
     approve,
-    move,
-    offer,
-    serving_people,
+    assigned_version,
+    create_artifact,
+    move_node,
+    serve_with_rbac,
     set_domain,
-    start,
-    version_of,
+    start_rollout,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The node n1 has version 1.0 by a policy. Nodes with the tag "lab" get 2.0. The region requires approval."""
-    async with serving_people(tmp_path) as controller:
+    async with serve_with_rbac(tmp_path) as controller:
         await add_node(controller, "n1")
         await create_policy(controller, "zone", "all", components=app("1.0"))
         await create_policy(controller, "zone", "lab", components=app("2.0"), tags=["lab"], priority=1)
@@ -45,33 +45,33 @@ async def served(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def assert_needs_approval(call: Any) -> None:
-    code, _, text = await refusal(call)
+    code, _, text = await expect_rpc_error(call)
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert "approv" in text
 
 
-async def create_policy(served: Controller, domain: str, policy: str, **spec: Any) -> None:
+async def create_policy(controller: Controller, domain: str, policy: str, **spec: Any) -> None:
     request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(**spec))
-    await served.stub.CreatePolicy(request, **ADMIN)
+    await controller.stub.CreatePolicy(request, **ADMIN)
 
 
-async def set_policy(served: Controller, policy: str, **spec: Any) -> None:
+async def set_policy(controller: Controller, policy: str, **spec: Any) -> None:
     changed = policy_pb2.Policy(name=f"domains/zone/policies/{policy}", spec=policy_pb2.PolicySpec(**spec))
     request = policy_pb2.UpdatePolicyRequest(policy=changed)
     request.update_mask.paths.extend(f"spec.{name}" for name in spec)
-    await served.stub.UpdatePolicy(request, **ALICE)
+    await controller.stub.UpdatePolicy(request, **ALICE)
 
 
-async def delete_policy(served: Controller, policy: str) -> None:
+async def delete_policy(controller: Controller, policy: str) -> None:
     request = policy_pb2.DeletePolicyRequest(name=f"domains/zone/policies/{policy}")
-    await served.stub.DeletePolicy(request, **ALICE)
+    await controller.stub.DeletePolicy(request, **ALICE)
 
 
 def update(node: str = "n1", **fields: Any) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", **fields))
 
 
-async def test_node_write_cannot_change_its_version(served: Controller) -> None:
+async def test_node_write_cannot_change_its_version(controller: Controller) -> None:
     changes: list[dict[str, Any]] = [
         {"desired_state": V2},
         {"desired_state": {"components": {"modem": {"target_version": "2"}}}},
@@ -79,16 +79,16 @@ async def test_node_write_cannot_change_its_version(served: Controller) -> None:
         {"spec": {"tags": ["lab"]}},
     ]
     for fields in changes:
-        await assert_needs_approval(served.stub.UpdateNode(update(**fields), **ALICE))
-    await assert_needs_approval(add_node(served, "n2", desired_state=V2))
+        await assert_needs_approval(controller.stub.UpdateNode(update(**fields), **ALICE))
+    await assert_needs_approval(add_node(controller, "n2", desired_state=V2))
     batch = node_pb2.BatchUpdateNodesRequest(items=[update(desired_state=V2)])
-    [result] = (await served.stub.BatchUpdateNodes(batch, **ALICE)).results
+    [result] = (await controller.stub.BatchUpdateNodes(batch, **ALICE)).results
     assert "requires approval" in result.status.message
-    assert version_of(served, "n1") == "1.0"
+    assert assigned_version(controller, "n1") == "1.0"
 
 
 async def test_version_cannot_be_restored_from_a_conflict(tmp_path: Path) -> None:
-    async with cut_off_zone(tmp_path) as zone:
+    async with run_partitioned_zone(tmp_path) as zone:
         demand = domain_pb2.DomainSpec(requires_approval=True)
         await zone.top.write(Key("global", "domains/global", DOMAIN_SPEC), demand)
         key = Key(ZONE, "nodes/n1", DESIRED_STATE)
@@ -98,80 +98,80 @@ async def test_version_cannot_be_restored_from_a_conflict(tmp_path: Path) -> Non
             await zone.here.api.restore_conflict_value(request, FLEET_ADMIN)
 
 
-async def test_other_node_writes_need_no_approval(served: Controller) -> None:
-    await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
-    await served.stub.UpdateNode(update(desired_state={"components": app(configuration={"x": 1})}), **ALICE)
-    await add_node(served, "n2", spec={"tags": ["lab"]})
-    await add_node(served, "n3", "other", desired_state=V2)
-    assert version_of(served, "n3", "other") == "2.0"
+async def test_other_node_writes_need_no_approval(controller: Controller) -> None:
+    await controller.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
+    await controller.stub.UpdateNode(update(desired_state={"components": app(configuration={"x": 1})}), **ALICE)
+    await add_node(controller, "n2", spec={"tags": ["lab"]})
+    await add_node(controller, "n3", "other", desired_state=V2)
+    assert assigned_version(controller, "n3", "other") == "2.0"
 
 
-async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
+async def test_every_policy_edit_waits_for_approval(controller: Controller) -> None:
     def desired() -> Any:
-        return effective_state(served.replica.state, "zone", "nodes/n1").desired.components
+        return effective_state(controller.replica.state, "zone", "nodes/n1").desired.components
 
-    await create_policy(served, "zone", "new", components=app("3.0"))
-    await create_policy(served, "region", "fix", components=app("4.0"), enforced=True)
-    await create_policy(served, "region", "db", components={"db": {"target_version": "1.0"}})
-    await set_policy(served, "lab", tags=[])
-    await set_policy(served, "all", components=app("1.0", {"x": 1}))
+    await create_policy(controller, "zone", "new", components=app("3.0"))
+    await create_policy(controller, "region", "fix", components=app("4.0"), enforced=True)
+    await create_policy(controller, "region", "db", components={"db": {"target_version": "1.0"}})
+    await set_policy(controller, "lab", tags=[])
+    await set_policy(controller, "all", components=app("1.0", {"x": 1}))
     assert desired() == app("1.0")
-    await delete_policy(served, "all")
+    await delete_policy(controller, "all")
     assert desired() == app("1.0")
-    await approve(served, name="domains/zone/policies/lab")
+    await approve(controller, name="domains/zone/policies/lab")
     assert desired() == app("2.0")
 
 
-async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_policy(served: Controller) -> None:
-    await set_domain(served, "region", requires_approval=False)
-    await create_policy(served, "global", "next", components=app("3.0"), tags=["none"])
-    await served.stub.UpdateNode(update(desired_state={"policy": "next"}), **ADMIN)
-    await set_domain(served, "region", requires_approval=True)
-    await create_policy(served, "zone", "next", components=app("4.0"), tags=["none"])
-    assert version_of(served, "n1") == "3.0"
-    await approve(served, name="domains/zone/policies/next")
-    assert version_of(served, "n1") == "4.0"
+async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_policy(controller: Controller) -> None:
+    await set_domain(controller, "region", requires_approval=False)
+    await create_policy(controller, "global", "next", components=app("3.0"), tags=["none"])
+    await controller.stub.UpdateNode(update(desired_state={"policy": "next"}), **ADMIN)
+    await set_domain(controller, "region", requires_approval=True)
+    await create_policy(controller, "zone", "next", components=app("4.0"), tags=["none"])
+    assert assigned_version(controller, "n1") == "3.0"
+    await approve(controller, name="domains/zone/policies/next")
+    assert assigned_version(controller, "n1") == "4.0"
 
 
-async def test_editing_the_domain_releases_no_revision(served: Controller) -> None:
-    await set_policy(served, "all", components=app("3.0"))
-    await set_domain(served, "region", display_name="Region")
-    await set_domain(served, "zone", ALICE, requires_approval=True)
-    assert version_of(served, "n1") == "1.0"
+async def test_editing_the_domain_releases_no_revision(controller: Controller) -> None:
+    await set_policy(controller, "all", components=app("3.0"))
+    await set_domain(controller, "region", display_name="Region")
+    await set_domain(controller, "zone", ALICE, requires_approval=True)
+    assert assigned_version(controller, "n1") == "1.0"
 
 
-async def test_requirement_does_not_block_other_domains(served: Controller) -> None:
-    await add_node(served, "n2", "other")
-    await create_policy(served, "global", "fix", components=app("3.0"))
-    await offer(served, "global", "first", "3.0", "a")
-    assert version_of(served, "n2", "other") == "3.0"
+async def test_requirement_does_not_block_other_domains(controller: Controller) -> None:
+    await add_node(controller, "n2", "other")
+    await create_policy(controller, "global", "fix", components=app("3.0"))
+    await create_artifact(controller, "global", "first", "3.0", "a")
+    assert assigned_version(controller, "n2", "other") == "3.0"
 
 
-async def test_move_can_neither_change_the_version_nor_escape_the_requirement(served: Controller) -> None:
-    assert (await refusal(move(served, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
-    await add_node(served, "n2", "other")
-    await assert_needs_approval(move(served, "n2", "zone"))
-    await add_node(served, "n3", "other", desired_state=V2)
-    await move(served, "n3", "zone")
-    await move(served, "n1", "other", ADMIN)
+async def test_move_can_neither_change_the_version_nor_escape_the_requirement(controller: Controller) -> None:
+    assert (await expect_rpc_error(move_node(controller, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
+    await add_node(controller, "n2", "other")
+    await assert_needs_approval(move_node(controller, "n2", "zone"))
+    await add_node(controller, "n3", "other", desired_state=V2)
+    await move_node(controller, "n3", "zone")
+    await move_node(controller, "n1", "other", ADMIN)
 
 
-async def test_tag_cannot_select_a_version_from_the_current_or_stable_revision(served: Controller) -> None:
-    await add_node(served, "canary", spec={"tags": ["lab"]})
-    await set_policy(served, "lab", tags=["new"], strategy={"condition": "battery >= 101"})
-    await approve(served, name="domains/zone/policies/lab")
+async def test_tag_cannot_select_a_version_from_the_current_or_stable_revision(controller: Controller) -> None:
+    await add_node(controller, "canary", spec={"tags": ["lab"]})
+    await set_policy(controller, "lab", tags=["new"], strategy={"condition": "battery >= 101"})
+    await approve(controller, name="domains/zone/policies/lab")
     for tag in ("lab", "new"):
-        await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": [tag]}), **ALICE))
+        await assert_needs_approval(controller.stub.UpdateNode(update(spec={"tags": [tag]}), **ALICE))
 
 
-async def test_content_cannot_be_added_to_an_already_declared_version(served: Controller) -> None:
-    await assert_needs_approval(offer(served, "zone", "of-a-policy", "1.0", "b"))
-    await start(served, components=app("4.0"))
-    await approve(served)
-    await assert_needs_approval(offer(served, "zone", "app-4", "4.0", "b"))
+async def test_content_cannot_be_added_to_an_already_declared_version(controller: Controller) -> None:
+    await assert_needs_approval(create_artifact(controller, "zone", "of-a-policy", "1.0", "b"))
+    await start_rollout(controller, components=app("4.0"))
+    await approve(controller)
+    await assert_needs_approval(create_artifact(controller, "zone", "app-4", "4.0", "b"))
 
 
-async def test_adding_and_removing_a_component_need_approval(served: Controller) -> None:
+async def test_adding_and_removing_a_component_need_approval(controller: Controller) -> None:
     for updater in ("files", "removed"):
         change: dict[str, Any] = {"components": {"web": {"updater": updater}}}
-        await assert_needs_approval(served.stub.UpdateNode(update(desired_state=change), **ALICE))
+        await assert_needs_approval(controller.stub.UpdateNode(update(desired_state=change), **ALICE))

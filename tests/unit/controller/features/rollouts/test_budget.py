@@ -16,13 +16,13 @@ RUNS = 300
 STEPS = 600
 
 
-class Site:
+class SimulatedController:
     """A controller in the simulated tree."""
 
-    def __init__(self, name: str, above: Site | None, budget: int = 0) -> None:
+    def __init__(self, name: str, above: SimulatedController | None, budget: int = 0) -> None:
         self.name = name
         self.above = above
-        self.below: list[Site] = []
+        self.below: list[SimulatedController] = []
         if above is not None:
             above.below.append(self)
         self.incarnation = 1
@@ -37,19 +37,19 @@ class Site:
         return f"{self.name}/{self.incarnation}"
 
 
-def continue_empty(site: Site) -> None:
+def continue_empty(site: SimulatedController) -> None:
     """What a controller does after its log was restored from an earlier copy."""
     site.incarnation += 1
     site.ledger = Ledger()
 
 
-def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
+def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None]) -> bool:
     """Runs a tree with bad links and restored logs. Returns whether too many nodes were ever in an update."""
     chance = random.Random(seed)
     budget = chance.randint(1, 12)
-    root = Site("global", None, budget)
-    regions = [Site(f"region-{number}", root) for number in range(2)]
-    zones = [Site(f"zone-{number}", regions[number % 2]) for number in range(5)]
+    root = SimulatedController("global", None, budget)
+    regions = [SimulatedController(f"region-{number}", root) for number in range(2)]
+    zones = [SimulatedController(f"zone-{number}", regions[number % 2]) for number in range(5)]
     sites = [root, *regions, *zones]
     updating = dict.fromkeys((zone.name for zone in zones), 0)
     copies: dict[str, tuple[Ledger, int]] = {}
@@ -85,17 +85,17 @@ def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
     return False
 
 
-def told_by(site: Site) -> list[Callable[[], None]]:
+def told_by(site: SimulatedController) -> list[Callable[[], None]]:
     """What the neighbours read of a controller's present ledger, whenever it arrives."""
     ledger, holder, missing = site.ledger, site.holder, site.missing
 
-    def to_below(below: Site) -> None:
+    def to_below(below: SimulatedController) -> None:
         granted = ledger.downstream.get(below.holder, Account()).granted
         known = below.ledger.upstream.get(holder, Account())
         heard = known._replace(granted=max(known.granted, granted))
         below.ledger = replace(below.ledger, upstream={**below.ledger.upstream, holder: heard})
 
-    def to_above(above: Site) -> None:
+    def to_above(above: SimulatedController) -> None:
         returned = ledger.upstream.get(above.holder, Account()).returned
         known = above.ledger.downstream.get(holder, Account())
         heard = known._replace(returned=max(known.returned, returned))

@@ -22,62 +22,62 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     OK,
     RUNNING,
     add_nodes,
-    control,
-    explained,
-    report,
-    restrict,
-    rollout,
-    start,
+    control_rollout,
+    explain_rollout,
+    get_rollout,
+    nodes_assigned_version,
+    set_constraints,
+    start_rollout,
     step_state,
-    until_shown,
-    updating,
+    wait_for_rollout_state,
+    write_report,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 
 async def test_a_node_waits_until_it_matches_the_condition(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller, condition="version >= 1.5 AND battery >= 50")
-    await until_shown(controller, RUNNING)
+    await start_rollout(controller, condition="version >= 1.5 AND battery >= 50")
+    await wait_for_rollout_state(controller, RUNNING)
     await controller.clock.advance(seconds=10)
-    assert (await rollout(controller)).waves[0].deferred == 1
-    await submit(controller, partial(report, node="n1", version="1.5"))
+    assert (await get_rollout(controller)).waves[0].deferred == 1
+    await submit(controller, partial(write_report, node="n1", version="1.5"))
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
 
 async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
-    await restrict(controller, freezes=[freeze])
-    await start(controller)
-    await until_shown(controller, RUNNING)
+    await set_constraints(controller, freezes=[freeze])
+    await start_rollout(controller)
+    await wait_for_rollout_state(controller, RUNNING)
     await controller.clock.advance(seconds=10)
-    assert (await rollout(controller)).waves[0].deferred == 1
-    told = await explained(controller)
+    assert (await get_rollout(controller)).waves[0].deferred == 1
+    told = await explain_rollout(controller)
     assert told.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
     node = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     blocker = node.node.effective_desired_state.change_blocker
     assert list(blocker.reasons) == [told.nodes[0].reason]
-    await restrict(controller)
+    await set_constraints(controller)
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
 
 async def test_a_rollout_continues_when_a_freeze_expires(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await restrict(controller, freezes=[{"end_time": {"seconds": int(time.time()) + 30}, "reason": "match"}])
-    await start(controller)
+    await set_constraints(controller, freezes=[{"end_time": {"seconds": int(time.time()) + 30}, "reason": "match"}])
+    await start_rollout(controller)
     await controller.clock.advance(seconds=25)
-    assert not updating(controller)
+    assert not nodes_assigned_version(controller)
     await controller.clock.advance(seconds=10)
-    assert updating(controller) == ["n1"]
+    assert nodes_assigned_version(controller) == ["n1"]
 
 
 async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(controller: Controller) -> None:
@@ -94,18 +94,18 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(contr
         proposal.write(ROOT, "nodes/low", ACTUAL_STATE, weak, principal="node:low")
 
     await submit(controller, declare)
-    await start(controller)
-    await until(lambda: updating(controller) == ["free"])
+    await start_rollout(controller)
+    await until(lambda: nodes_assigned_version(controller) == ["free"])
     await controller.clock.advance(seconds=10)
-    assert updating(controller) == ["free"]
+    assert nodes_assigned_version(controller) == ["free"]
 
 
 async def test_emergency_overrides_constraints_and_its_reason_is_audited(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
-    await restrict(controller, freezes=[freeze])
-    await start(controller)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
+    await set_constraints(controller, freezes=[freeze])
+    await start_rollout(controller)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
     records = [item.write.body() for item in controller.replica.state.audits]
     noted = [(each.resource, each.message) for each in records if each.action == "constraints.overridden"]

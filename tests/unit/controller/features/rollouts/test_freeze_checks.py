@@ -27,21 +27,21 @@ from tests.unit.controller.features.rollouts.two_people import (
     NAME,
     OLGA,
     add_node,
-    move,
-    override,
-    serving_people,
+    assigned_version,
+    get_rollout,
+    move_node,
+    override_rollout,
+    serve_with_rbac,
     set_domain,
-    shown,
-    start,
     start_job,
-    until_shown,
-    version_of,
-    write,
+    start_rollout,
+    wait_for_rollout,
+    write_unchecked,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.cut_off_zone import ADMIN as ZONE_ADMIN
-from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 UPSTREAM, SHARE = "domains/global/policies/up", "domains/zone/policies/global.up"
@@ -49,93 +49,93 @@ DENIED = grpc.StatusCode.PERMISSION_DENIED
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_people(tmp_path) as controller:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_with_rbac(tmp_path) as controller:
         await add_node(controller, "n1")
         yield controller
 
 
-async def freeze(served: Controller, domain: str, **fields: Any) -> None:
+async def freeze(controller: Controller, domain: str, **fields: Any) -> None:
     held = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections", **fields)
-    await set_domain(served, domain, freezes=[held])
+    await set_domain(controller, domain, freezes=[held])
 
 
-async def restart(served: Controller, by: Any) -> str:
+async def restart(controller: Controller, by: Any) -> str:
     """Restarts n1 in an emergency, and returns the topmost domain whose freezes the command overrides."""
     request = command_pb2.IssueCommandRequest(
         targets={"nodes": ["n1"]}, action={"restart": {}}, override_constraints="it hangs"
     )
-    name = (await served.stub.IssueCommand(request, **by)).command.name
-    return str(COMMAND.require(served.replica.state, "zone", name).override_domain)
+    name = (await controller.stub.IssueCommand(request, **by)).command.name
+    return str(COMMAND.require(controller.replica.state, "zone", name).override_domain)
 
 
-async def test_overriding_a_freeze_requires_a_role_in_its_domain(served: Controller) -> None:
-    await freeze(served, "region")
-    await freeze(served, "zone", allows_local_emergencies=True)
-    await start(served)
-    await start_job(served, action={"restart": {}})
-    await start(served, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
+async def test_overriding_a_freeze_requires_a_role_in_its_domain(controller: Controller) -> None:
+    await freeze(controller, "region")
+    await freeze(controller, "zone", allows_local_emergencies=True)
+    await start_rollout(controller)
+    await start_job(controller, action={"restart": {}})
+    await start_rollout(controller, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
     for call in (
-        restart(served, ALICE),
-        override(served, ALICE, "mine"),
-        override(served, ALICE, "mine", JOB),
-        override(served, ALICE, "mine", SHARE),
+        restart(controller, ALICE),
+        override_rollout(controller, ALICE, "mine"),
+        override_rollout(controller, ALICE, "mine", JOB),
+        override_rollout(controller, ALICE, "mine", SHARE),
     ):
-        code, info, text = await refusal(call)
+        code, info, text = await expect_rpc_error(call)
         assert (code, info.metadata["domain"]) == (DENIED, "region")
         assert "elections" in text
-    assert await restart(served, OLGA) == "region"
-    await freeze(served, "global")
-    assert (await refusal(restart(served, OLGA)))[0] is DENIED
-    assert await restart(served, ADMIN) == "global"
+    assert await restart(controller, OLGA) == "region"
+    await freeze(controller, "global")
+    assert (await expect_rpc_error(restart(controller, OLGA)))[0] is DENIED
+    assert await restart(controller, ADMIN) == "global"
 
 
-async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Controller) -> None:
-    await freeze(served, "global", allows_local_emergencies=True)
-    assert await restart(served, ALICE) == "zone"
-    await start(served)
-    await override(served, ALICE, "CVE-2026-1")
-    await until(lambda: version_of(served, "n1") == "2.0")
-    records = (item.write.body() for item in served.replica.state.audits)
+async def test_a_freeze_can_allow_local_emergencies_which_are_audited(controller: Controller) -> None:
+    await freeze(controller, "global", allows_local_emergencies=True)
+    assert await restart(controller, ALICE) == "zone"
+    await start_rollout(controller)
+    await override_rollout(controller, ALICE, "CVE-2026-1")
+    await until(lambda: assigned_version(controller, "n1") == "2.0")
+    records = (item.write.body() for item in controller.replica.state.audits)
     noted = [(r.principal, r.message) for r in records if r.action == "constraints.overridden"]
     assert noted == [("user:alice", "it hangs"), ("user:alice", "CVE-2026-1")]
 
 
-async def test_earlier_override_does_not_bypass_a_later_freeze(served: Controller) -> None:
-    await start(served)
-    await override(served, ALICE, "just in case")
-    await until(lambda: version_of(served, "n1") == "2.0")
-    await freeze(served, "region")
-    kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
-    [exception] = (await shown(served)).exceptions
+async def test_earlier_override_does_not_bypass_a_later_freeze(controller: Controller) -> None:
+    await start_rollout(controller)
+    await override_rollout(controller, ALICE, "just in case")
+    await until(lambda: assigned_version(controller, "n1") == "2.0")
+    await freeze(controller, "region")
+    kept = DesiredStates(controller.replica.state).maintained_state("zone", "n1", wall_clock_ms())
+    [exception] = (await get_rollout(controller)).exceptions
     assert (list(kept.apply.components), kept.until_ms) == ([], exception.expire_time.ToMilliseconds())
-    await add_node(served, "n2")
-    await until_shown(served, lambda each: each.waves[0].deferred == 1)
-    assert not version_of(served, "n2")
+    await add_node(controller, "n2")
+    await wait_for_rollout(controller, lambda each: each.waves[0].deferred == 1)
+    assert not assigned_version(controller, "n2")
 
 
-async def test_an_exception_covers_only_the_policy_that_it_names(served: Controller) -> None:
-    await freeze(served, "global")
-    await start(served, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
-    await start(served, ADMIN)
-    await override(served, ADMIN, "CVE-2026-1")
-    await until(lambda: version_of(served, "n1") == "2.0")
-    kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
+async def test_an_exception_covers_only_the_policy_that_it_names(controller: Controller) -> None:
+    await freeze(controller, "global")
+    await start_rollout(controller, ADMIN, UPSTREAM, components={"db": {"target_version": "1"}})
+    await start_rollout(controller, ADMIN)
+    await override_rollout(controller, ADMIN, "CVE-2026-1")
+    await until(lambda: assigned_version(controller, "n1") == "2.0")
+    kept = DesiredStates(controller.replica.state).maintained_state("zone", "n1", wall_clock_ms())
     assert list(kept.apply.components) == ["app"]
 
 
-async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself(served: Controller) -> None:
-    await add_node(served, "n2", "other")
-    await freeze(served, "global", allows_local_emergencies=True)
-    await start(served, ADMIN, UPSTREAM)
+async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself(controller: Controller) -> None:
+    await add_node(controller, "n2", "other")
+    await freeze(controller, "global", allows_local_emergencies=True)
+    await start_rollout(controller, ADMIN, UPSTREAM)
     for name in (UPSTREAM, "domains/region/policies/global.up"):
-        assert (await refusal(override(served, ALICE, "mine", name)))[0] is DENIED
-    await override(served, ALICE, "mine", SHARE)
-    await until(lambda: version_of(served, "n1") == "2.0")
-    assert not version_of(served, "n2", "other")
-    [exception] = (await shown(served, UPSTREAM)).exceptions
+        assert (await expect_rpc_error(override_rollout(controller, ALICE, "mine", name)))[0] is DENIED
+    await override_rollout(controller, ALICE, "mine", SHARE)
+    await until(lambda: assigned_version(controller, "n1") == "2.0")
+    assert not assigned_version(controller, "n2", "other")
+    [exception] = (await get_rollout(controller, UPSTREAM)).exceptions
     assert (exception.domain, exception.principal) == ("zone", "user:alice")
-    assert not (await shown(served, "domains/other/policies/global.up")).exceptions
+    assert not (await get_rollout(controller, "domains/other/policies/global.up")).exceptions
 
 
 @pytest.mark.parametrize(
@@ -150,23 +150,23 @@ async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself
     ],
 )
 async def test_an_invalid_exception_is_rejected(
-    served: Controller, name: str, fields: Any, code: grpc.StatusCode
+    controller: Controller, name: str, fields: Any, code: grpc.StatusCode
 ) -> None:
-    await start(served)
-    assert (await refusal(override(served, ALICE, "urgent", name, **fields)))[0] is code
+    await start_rollout(controller)
+    assert (await expect_rpc_error(override_rollout(controller, ALICE, "urgent", name, **fields)))[0] is code
 
 
-async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
-    await freeze(served, "global")
-    await move(served, "n1", "other")
-    await freeze(served, "region", allows_local_emergencies=True)
-    await move(served, "n1", "zone")
-    assert (await refusal(move(served, "n1", "other")))[0] is DENIED
-    await move(served, "n1", "other", ADMIN)
+async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(controller: Controller) -> None:
+    await freeze(controller, "global")
+    await move_node(controller, "n1", "other")
+    await freeze(controller, "region", allows_local_emergencies=True)
+    await move_node(controller, "n1", "zone")
+    assert (await expect_rpc_error(move_node(controller, "n1", "other")))[0] is DENIED
+    await move_node(controller, "n1", "other", ADMIN)
 
 
 async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path) -> None:
-    async with cut_off_zone(tmp_path) as zone:
+    async with run_partitioned_zone(tmp_path) as zone:
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
         zone.top.scripted.up.add(zone.here.name)
@@ -181,21 +181,21 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         assert exception_key(ZONE, request.name).require(zone.here.state).freeze_domain == ROOT
 
 
-async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Controller) -> None:
+async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(controller: Controller) -> None:
     async def ready_and_held(action: str, **fields: Any) -> tuple[int, int]:
         request = command_pb2.IssueCommandRequest(
             targets={"domain": "zone"}, action={action: {}}, validate_only=True, **fields
         )
-        (forecast,) = (await served.stub.IssueCommand(request, **ADMIN)).forecasts
+        (forecast,) = (await controller.stub.IssueCommand(request, **ADMIN)).forecasts
         assert not forecast.waiting_count
         return forecast.ready_count, forecast.blocked_count
 
-    await add_node(served, "n2", desired_state={"constraints": {"min_battery_pct": 30}})
+    await add_node(controller, "n2", desired_state={"constraints": {"min_battery_pct": 30}})
     empty = node_pb2.ActualState(runtime={"battery_pct": 5})
-    await write(served, Key("zone", "nodes/n2", ACTUAL_STATE), empty)
+    await write_unchecked(controller, Key("zone", "nodes/n2", ACTUAL_STATE), empty)
     assert await ready_and_held("apply_desired_state") == (1, 1)
     assert await ready_and_held("restart") == (2, 0)
-    await freeze(served, "region")
+    await freeze(controller, "region")
     assert await ready_and_held("apply_desired_state") == (0, 2)
     assert await ready_and_held("restart") == (0, 2)
     assert await ready_and_held("ping") == (2, 0)

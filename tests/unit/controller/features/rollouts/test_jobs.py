@@ -24,18 +24,18 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
     JOB,
     add_nodes,
-    control,
-    link,
-    report,
-    rollout,
-    start,
+    control_rollout,
+    get_rollout,
+    report_update_success,
     start_job,
+    start_rollout,
     step_state,
-    until_shown,
-    update,
+    wait_for_rollout_state,
+    write_link_state,
+    write_report,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 from tools.lab.waiting import until
 
 
@@ -57,7 +57,7 @@ def deliver(proposal: Proposal, answer: command_pb2.Delivery) -> None:
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 
@@ -75,11 +75,11 @@ async def test_nodes_run_a_job_within_the_budget_and_a_retry_repeats_only_failur
     await start_job(controller, max_unavailable=1, max_failures=1)
     for count, result in enumerate(["SUCCEEDED", "FAILED", "SUCCEEDED"], start=1):
         await answer(controller, count, result)
-    (counts,) = (await until_shown(controller, COMPLETED, JOB)).waves
+    (counts,) = (await wait_for_rollout_state(controller, COMPLETED, JOB)).waves
     assert (counts.succeeded, counts.failed) == (2, 1)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, JOB)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, JOB)
     await answer(controller, 4)
-    assert (await until_shown(controller, COMPLETED, JOB)).waves[0].succeeded == 3
+    assert (await wait_for_rollout_state(controller, COMPLETED, JOB)).waves[0].succeeded == 3
 
 
 async def test_a_node_runs_a_job_once_despite_later_steps_and_a_move(controller: Controller) -> None:
@@ -88,11 +88,11 @@ async def test_a_node_runs_a_job_once_despite_later_steps_and_a_move(controller:
     await add_nodes(controller, "away", is_live=False)
     await start_job(controller)
     await answer(controller, 1)
-    await start(controller)
-    await update(controller, "n1")
+    await start_rollout(controller)
+    await report_update_success(controller, "n1")
     await controller.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="shop"))
     await controller.clock.advance(seconds=10)
-    (counts,) = (await rollout(controller, JOB)).waves
+    (counts,) = (await get_rollout(controller, JOB)).waves
     assert (counts.succeeded, counts.deferred, len(deliveries(controller))) == (1, 1, 1)
 
 
@@ -101,9 +101,9 @@ async def test_a_job_skips_new_nodes_and_nodes_that_return_after_its_deadline(co
     await start_job(controller, ttl=timedelta(seconds=20))
     await controller.clock.advance(seconds=1)
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="new"))
-    await submit(controller, partial(link, node="new"), partial(report, node="new"))
+    await submit(controller, partial(write_link_state, node="new"), partial(write_report, node="new"))
     await controller.clock.advance(seconds=25)
-    await submit(controller, partial(link, node="late"))
+    await submit(controller, partial(write_link_state, node="late"))
     await controller.clock.advance(seconds=10)
     shown = (await controller.stub.GetJob(job_pb2.GetJobRequest(name=JOB))).job.rollout
     assert (shown.state, shown.waves[0].deferred) == (rollout_pb2.ROLLOUT_STATE_EXPIRED, 1)
@@ -114,8 +114,8 @@ async def test_an_abort_is_final_but_a_recreated_job_starts_over(controller: Con
     await add_nodes(controller, "n1", "n2")
     await start_job(controller, max_unavailable=1, on_failure="abort")
     await answer(controller, 1, "FAILED")
-    await until_shown(controller, ABORTED, JOB)
-    code, _, _ = await refusal(control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME, JOB))
+    await wait_for_rollout_state(controller, ABORTED, JOB)
+    code, _, _ = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RESUME, JOB))
     assert code == grpc.StatusCode.FAILED_PRECONDITION
     await controller.clock.advance(seconds=10)
     await controller.stub.DeleteJob(job_pb2.DeleteJobRequest(name=JOB))
@@ -137,16 +137,16 @@ async def test_a_node_that_does_not_return_from_a_restart_keeps_its_slot(control
         reason="NO_ANSWER",
         dispatch_time=timestamp(1),
     )
-    await submit(controller, partial(link, node=node, is_live=False), partial(deliver, answer=lost))
+    await submit(controller, partial(write_link_state, node=node, is_live=False), partial(deliver, answer=lost))
     await controller.clock.advance(seconds=10)
     assert len(deliveries(controller)) == 1
-    await submit(controller, partial(link, node=node))
+    await submit(controller, partial(write_link_state, node=node))
     await until(lambda: len(deliveries(controller)) == 2)
 
 
 async def test_a_job_cannot_be_undone(controller: Controller) -> None:
     await start_job(controller)
-    code, info, _ = await refusal(control(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, JOB))
+    code, info, _ = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, JOB))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "action")
 
 
@@ -181,6 +181,6 @@ async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connect
 
 
 async def test_a_job_has_no_component_order(controller: Controller) -> None:
-    code, info, _ = await refusal(start_job(controller, component_order=["app"]))
+    code, info, _ = await expect_rpc_error(start_job(controller, component_order=["app"]))
     assert code == grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["field"] == "spec.strategy.component_order"

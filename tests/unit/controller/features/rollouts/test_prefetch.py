@@ -19,15 +19,15 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
     RUNNING,
     add_nodes,
-    control,
-    edit,
-    restrict,
-    start,
-    until_shown,
-    update,
+    control_rollout,
+    edit_policy,
+    report_update_success,
+    set_constraints,
+    start_rollout,
+    wait_for_rollout_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 OLD, NEW = (f"sha256:{number:064x}" for number in (1, 2))
 
@@ -37,7 +37,7 @@ CLOSED = node_pb2.Constraints(maintenance_window="03:00-03:01")
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         for version, digest in (("1.0", OLD), ("2.0", NEW)):
             kind = supply_chain_pb2.ARTIFACT_KIND_PACKAGE
             spec = artifact_pb2.ArtifactSpec(kind=kind, component="app", version=version, digest=digest)
@@ -79,11 +79,11 @@ class _Link:
 
 async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_an_abort(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
-    await restrict(controller, constraints=CLOSED)
+    await set_constraints(controller, constraints=CLOSED)
     around = Surroundings(controller, "n1", "n2")
     with controller.replica.changes.listen(around.ahead.on_commit):
-        await start(controller)
-        await until_shown(controller, RUNNING)
+        await start_rollout(controller)
+        await wait_for_rollout_state(controller, RUNNING)
         await controller.replica.nodes.catch_up()
         assert await around.told() == set()
         around.downloads = MAX_DOWNLOADS
@@ -93,18 +93,18 @@ async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_a
         assert await around.told() == {"n1", "n2"}
 
         freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
-        await restrict(controller, constraints=CLOSED, freezes=[freeze])
+        await set_constraints(controller, constraints=CLOSED, freezes=[freeze])
         assert await around.told() == set()
-        await restrict(controller, constraints=CLOSED)
+        await set_constraints(controller, constraints=CLOSED)
         assert await around.told()
-        await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
+        await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
         assert (await around.told(), around.fetched) == (set(), [NEW])
 
 
 async def test_nothing_is_fetched_before_the_approval(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller, needs_approval=True)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_WAITING)
+    await start_rollout(controller, needs_approval=True)
+    await wait_for_rollout_state(controller, rollout_pb2.ROLLOUT_STATE_WAITING)
     around = Surroundings(controller, "n1")
     await around.told()
     assert (await around.told(), around.fetched) == (set(), [])
@@ -112,12 +112,12 @@ async def test_nothing_is_fetched_before_the_approval(controller: Controller) ->
 
 async def test_a_rollback_prefetches_the_stable_release(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
-    await start(controller, target=app("1.0"))
-    await until_shown(controller, COMPLETED)
-    await edit(controller)
-    await update(controller, "n1")
-    await restrict(controller, constraints=CLOSED)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
+    await start_rollout(controller, target=app("1.0"))
+    await wait_for_rollout_state(controller, COMPLETED)
+    await edit_policy(controller)
+    await report_update_success(controller, "n1")
+    await set_constraints(controller, constraints=CLOSED)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
     await controller.clock.advance(seconds=10)
     around = Surroundings(controller, "n1")
     await around.told()
@@ -128,13 +128,13 @@ async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(controller:
     await add_nodes(controller, "n1", "n2")
     around = Surroundings(controller, "n2")
     with controller.replica.changes.listen(around.ahead.on_commit):
-        await start(controller, max_unavailable=1)
-        await until_shown(controller, RUNNING)
-        await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
+        await start_rollout(controller, max_unavailable=1)
+        await wait_for_rollout_state(controller, RUNNING)
+        await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
         await controller.clock.advance(seconds=10)
         for _ in range(2):
             await around.told()
         with patch.object(RolloutNodes, "select", side_effect=AssertionError):
             assert (await around.told(), around.fetched) == (set(), [NEW])
-        await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
+        await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
         assert await around.told() == {"n2"}

@@ -15,7 +15,7 @@ from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
-def advanced(first: Counts, rest: Counts, wave: Any = None, **fields: Any) -> tuple[RolloutRun, bool]:
+def advance_rollout(first: Counts, rest: Counts, wave: Any = None, **fields: Any) -> tuple[RolloutRun, bool]:
     run = RolloutRun(waves=[first, rest], released_waves=1, **fields)
     rollout = Rollout(DomainRun("top", "top", "policies/p"), RolloutStrategy(waves=[wave or {"percent": 10}]))
     return run, advance_waves(run, rollout)
@@ -23,7 +23,9 @@ def advanced(first: Counts, rest: Counts, wave: Any = None, **fields: Any) -> tu
 
 @pytest.mark.parametrize(("awaited", "released"), [(1, 1), (0, 2)])
 def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, released: int) -> None:
-    run, _ = advanced(Counts(succeeded=1, deferred=9), Counts(ready=5), silent_domains=1, awaited_domains=awaited)
+    run, _ = advance_rollout(
+        Counts(succeeded=1, deferred=9), Counts(ready=5), silent_domains=1, awaited_domains=awaited
+    )
     assert run.released_waves == released
 
 
@@ -41,20 +43,20 @@ def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, releas
 def test_without_evidence_a_revision_is_stable_only_when_all_nodes_have_it(
     rest: Counts, fields: Any, changes_nothing: bool, is_stable: bool
 ) -> None:
-    run, promotes = advanced(Counts(), rest, **fields)
+    run, promotes = advance_rollout(Counts(), rest, **fields)
     assert (run.changes_nothing, promotes, run.released_waves) == (changes_nothing, is_stable, 1)
 
 
 def test_the_list_of_named_canaries_is_bounded() -> None:
     named = [f"n{number}" for number in range(MAX_CANARIES)]
-    run, _ = advanced(Counts(), Counts(ready=1), canaries=named, candidate={"node": "next", "wave": 1})
+    run, _ = advance_rollout(Counts(), Counts(ready=1), canaries=named, candidate={"node": "next", "wave": 1})
     assert run.canaries == [*named[1:], "next"]
 
 
 def test_unreachable_minimum_stalls_the_rollout_only_while_nodes_remain() -> None:
-    run, promotes = advanced(Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True)
+    run, promotes = advance_rollout(Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True)
     assert (promotes, run.is_stalled, run.reason) == (False, True, "wave 1: 1 of 3 nodes updated")
-    assert advanced(Counts(succeeded=1), Counts(unchanged=1), {"min_succeeded": 3})[1]
+    assert advance_rollout(Counts(succeeded=1), Counts(unchanged=1), {"min_succeeded": 3})[1]
 
 
 @pytest.mark.parametrize(

@@ -26,46 +26,46 @@ from tests.unit.controller.features.rollouts.rollout_steps import (
     PAUSED,
     RUNNING,
     add_nodes,
-    control,
-    explained,
-    fall_back,
-    restrict,
-    rollout,
-    start,
+    control_rollout,
+    explain_rollout,
+    get_rollout,
+    nodes_assigned_version,
+    report_rollback,
+    report_update_success,
+    set_constraints,
     start_job,
-    until_shown,
-    update,
-    updating,
+    start_rollout,
+    wait_for_rollout_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         yield served
 
 
 async def test_an_explanation_shows_the_slots_of_each_domain(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
-    await start(controller, max_unavailable=2)
-    await until(lambda: len(updating(controller)) == 2)
-    told = await explained(controller)
+    await start_rollout(controller, max_unavailable=2)
+    await until(lambda: len(nodes_assigned_version(controller)) == 2)
+    told = await explain_rollout(controller)
     (domain,) = told.domains
     assert (domain.domain, domain.parent, domain.granted) == (ROOT, "", 2)
 
 
 async def test_explanation_omits_a_deleted_domain(controller: Controller) -> None:
     async def domains() -> list[str]:
-        told = await explained(controller)
+        told = await explain_rollout(controller)
         return [each.domain for each in told.domains]
 
     await add_nodes(controller, "n1")
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
     await controller.stub.CreateDomain(lab)
-    await start(controller)
+    await start_rollout(controller)
     part = DomainRun("lab", ROOT, "policies/r1").key_in("lab")
     await until(lambda: part.read(controller.replica.state) is not None)
     assert await domains() == [ROOT, "lab"]
@@ -75,18 +75,18 @@ async def test_explanation_omits_a_deleted_domain(controller: Controller) -> Non
 
 
 async def test_negative_node_count_is_rejected(controller: Controller) -> None:
-    await start(controller)
-    await until_shown(controller, RUNNING)
+    await start_rollout(controller)
+    await wait_for_rollout_state(controller, RUNNING)
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)
-    code, info, _ = await refusal(controller.stub.ExplainRollout(request))
+    code, info, _ = await expect_rpc_error(controller.stub.ExplainRollout(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
 
 
 async def test_an_explanation_shows_problems_first_and_counts_the_rest(controller: Controller) -> None:
     await add_nodes(controller, "b-away", "a-away", "c-away", is_live=False)
     await add_nodes(controller, "done", "slow")
-    await start(controller)
-    await update(controller, "done")
+    await start_rollout(controller)
+    await report_update_success(controller, "done")
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=2)
     told = await controller.stub.ExplainRollout(request)
     shown = [(each.node, each.domain, each.state) for each in told.nodes]
@@ -110,19 +110,19 @@ async def test_a_stalled_job_needs_attention_until_it_is_deleted(controller: Con
 
 async def test_a_failure_needs_attention_until_the_rollout_is_retried(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller)
+    await start_rollout(controller)
     assert not await is_held(controller)
-    await fall_back(controller, "n1")
+    await report_rollback(controller, "n1")
     assert await is_held(controller)
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY)
     assert not await is_held(controller)
 
 
 async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller)
-    await update(controller, "n1")
-    await until_shown(controller, COMPLETED)
+    await start_rollout(controller)
+    await report_update_success(controller, "n1")
+    await wait_for_rollout_state(controller, COMPLETED)
     with patch.object(Engine, "write", return_value=None):
         await controller.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME))
         (listed,) = (await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())).rollouts
@@ -137,16 +137,16 @@ async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(co
 
 async def test_explanation_reports_why_ready_nodes_are_waiting(controller: Controller) -> None:
     async def reasons() -> list[str]:
-        told = await explained(controller)
+        told = await explain_rollout(controller)
         return [each.reason for each in told.nodes if each.state == "ready"]
 
     await add_nodes(controller, "c1", "c2", "n1")
-    await start(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
-    await until(lambda: updating(controller))
+    await start_rollout(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
+    await until(lambda: nodes_assigned_version(controller))
     await controller.clock.advance(seconds=2)
     assert await reasons() == ["waiting for a slot in the budget", "waiting for its wave"]
-    await control(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
-    await until_shown(controller, PAUSED)
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
+    await wait_for_rollout_state(controller, PAUSED)
     assert await reasons() == ["the rollout is paused"] * 2
 
 
@@ -158,18 +158,18 @@ async def test_drift_reports_why_a_node_is_waiting(controller: Controller) -> No
 
     await add_nodes(controller, "c1", "c2", "n1")
     await add_nodes(controller, "c3", is_live=False)
-    await start(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
-    await until(lambda: updating(controller))
+    await start_rollout(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
+    await until(lambda: nodes_assigned_version(controller))
     assert [await reason(each) for each in ("c2", "c3", "n1")] == ["SLOT", "CONNECTION", "WAVE"]
 
 
 async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = {"reason": "sale", "end_time": timestamp(wall_clock_ms() + 15_000)}
-    await restrict(controller, freezes=[freeze])
-    await start(controller)
+    await set_constraints(controller, freezes=[freeze])
+    await start_rollout(controller)
     assert not await is_held(controller)
-    await until(lambda: updating(controller))
+    await until(lambda: nodes_assigned_version(controller))
     await start_job(controller)
     assert not await is_held(controller)
 
@@ -178,21 +178,21 @@ async def test_stalled_job_reports_a_reason_and_stops_needing_attention_at_its_d
     await add_nodes(controller, "n1", is_live=False)
     await start_job(controller, ttl=timedelta(seconds=12))
     assert await is_held(controller)
-    assert "no node is available as a canary" in (await rollout(controller, JOB)).reason
+    assert "no node is available as a canary" in (await get_rollout(controller, JOB)).reason
     assert not await is_held(controller)
-    assert (await rollout(controller, JOB)).state == rollout_pb2.ROLLOUT_STATE_EXPIRED
+    assert (await get_rollout(controller, JOB)).state == rollout_pb2.ROLLOUT_STATE_EXPIRED
 
 
 async def test_a_completed_rollout_counts_a_new_node_without_a_write(controller: Controller) -> None:
     await add_nodes(controller, "n1")
-    await start(controller)
-    await update(controller, "n1")
-    await until_shown(controller, COMPLETED)
+    await start_rollout(controller)
+    await report_update_success(controller, "n1")
+    await wait_for_rollout_state(controller, COMPLETED)
     key = DomainRun(ROOT, ROOT, "policies/r1").key_in(ROOT)
     record = key.read(controller.replica.state)
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="late"))
     await controller.clock.advance(seconds=5)
-    (counts,) = (await rollout(controller)).waves
+    (counts,) = (await get_rollout(controller)).waves
     assert (counts.succeeded, counts.unapplied) == (1, 1)
     assert key.read(controller.replica.state) == record
 
@@ -201,9 +201,9 @@ async def test_a_completed_rollout_counts_a_new_node_without_a_write(controller:
 async def test_a_stopped_rollout_does_not_poll(controller: Controller, action: str) -> None:
     await controller.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="lab", spec={"parent": ROOT}))
     await add_nodes(controller, "n1", "n2")
-    await start(controller, max_unavailable=1)
-    await fall_back(controller, "n1")
-    await control(controller, f"ROLLOUT_ACTION_{action}")
+    await start_rollout(controller, max_unavailable=1)
+    await report_rollback(controller, "n1")
+    await control_rollout(controller, f"ROLLOUT_ACTION_{action}")
     await controller.clock.advance(seconds=70)
     with patch.object(RolloutReconciler, "reconcile", return_value=None) as reconcile:
         await controller.clock.advance(seconds=70)

@@ -19,9 +19,9 @@ from federation.events import aspects
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.rollouts.rollout_steps import COMPLETED, NAME, rollout, start
+from tests.unit.controller.features.rollouts.rollout_steps import COMPLETED, NAME, get_rollout, start_rollout
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.benchmarks.growth.million import rollout_zone
 
 ZONES = ("a", "b")
@@ -29,8 +29,8 @@ NODES = 96
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path) as tree:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add(ROOT)
         for zone in ZONES:
             tree.add(zone, ROOT).features = (*FEATURES, rollout_zone.install)
@@ -43,10 +43,10 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def start_rollout(root: Controller, *, max_unavailable: int, soak_s: float) -> None:
+async def start_measured_rollout(root: Controller, *, max_unavailable: int, soak_s: float) -> None:
     spec = node_pb2.ComponentSpec()
     spec.configuration.update({"limit": 400})
-    await start(
+    await start_rollout(
         root,
         target={rollout_zone.COMPONENT: spec},
         max_unavailable=max_unavailable,
@@ -54,14 +54,14 @@ async def start_rollout(root: Controller, *, max_unavailable: int, soak_s: float
     )
 
 
-async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
+async def test_events_commits_and_reads_per_node(tree: ControllerTree) -> None:
     root = tree[ROOT]
     first_offset = root.state.next_offset
     with mock.patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as summarize:
-        await start_rollout(root, max_unavailable=NODES // 2, soak_s=1)
+        await start_measured_rollout(root, max_unavailable=NODES // 2, soak_s=1)
         await root.clock.advance(seconds=25)
 
-    status = await rollout(root)
+    status = await get_rollout(root)
     assert (status.state, count_nodes(status.waves, "succeeded")) == (COMPLETED, NODES)
     commits = await root.replica.read_commits(first_offset, 2**24)
     assert commits[-1].offset + 1 == root.state.next_offset
@@ -81,16 +81,16 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
 
 
 async def test_coalesced_progress_is_recorded_without_a_further_change(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
+    tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(coalescing, "INTERVAL_PER_CHILD_MS", 20_000)
     monkeypatch.setattr(coalescing, "MAX_INTERVAL_MS", 20_000)
     root, shares = (tree[ROOT], [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES])
 
     async def count_soaking(*names: str) -> int:
-        return sum([count_nodes((await rollout(root, name)).waves, "soaking") for name in names])
+        return sum([count_nodes((await get_rollout(root, name)).waves, "soaking") for name in names])
 
-    await start_rollout(root, max_unavailable=8, soak_s=600)
+    await start_measured_rollout(root, max_unavailable=8, soak_s=600)
     await root.clock.advance(seconds=10)
     assert await count_soaking(NAME) < await count_soaking(*shares) == 8
 

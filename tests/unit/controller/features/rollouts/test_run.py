@@ -19,11 +19,11 @@ from tests.support.fakes.federation_fixture import ROOT, root_controller
 NO_NODES = LocalNodeSummary([Counts()])
 
 
-def waiting(count: int) -> LocalNodeSummary:
+def waiting_summary(count: int) -> LocalNodeSummary:
     return LocalNodeSummary([Counts(ready=count)], demand=count, has_changes=True)
 
 
-def failed(*nodes: str) -> LocalNodeSummary:
+def failed_summary(*nodes: str) -> LocalNodeSummary:
     return LocalNodeSummary([Counts(failed=len(nodes))], failed=nodes)
 
 
@@ -57,7 +57,7 @@ def test_reduced_budget_also_applies_in_zones() -> None:
     for turn in range(20):
         tree.rollout.strategy.max_unavailable = 10 if turn < 10 else 1
         tree.lead()
-        slots.append(tree.report("a", waiting(100)).slots)
+        slots.append(tree.report("a", waiting_summary(100)).slots)
     assert (slots[9], slots[-1]) == (10, 1)
 
 
@@ -70,28 +70,28 @@ def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     root.submit(lambda p: p.write(*rollout.run.key_in("a"), forged, principal="controller:a"))
     before = RolloutRun(holder="top/1", downstream={"b/1": RolloutAccount(granted=2)})
     around = read_tree_view(root.state, rollout, ["b"])
-    assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
+    assert next_run(before, "top/1", rollout, around, waiting_summary(5)).slots == 0
 
 
 def test_disconnected_zone_keeps_its_slots_across_revisions_and_is_reported() -> None:
     tree = Tree(max_unavailable=2)
-    tree.report("a", waiting(5))
+    tree.report("a", waiting_summary(5))
     tree.lead()
     tree.rollout = replace(tree.rollout, revision="2", target="2", epoch="2/0")
-    assert tree.lead(waiting(1), unreachable=("a",)).slots == 0
+    assert tree.lead(waiting_summary(1), unreachable=("a",)).slots == 0
     assert "reserved by a disconnected or replaced controller of a; raise maxUnavailable" in tree.top.reason
     tree.rollout.strategy.max_unavailable = 4
-    assert tree.lead(waiting(2), unreachable=("a",)).slots == 2
+    assert tree.lead(waiting_summary(2), unreachable=("a",)).slots == 2
 
 
 def test_the_slots_of_a_restored_zone_are_free_only_after_a_resume() -> None:
     tree = Tree(max_unavailable=1)
-    tree.report("a", waiting(1))
+    tree.report("a", waiting_summary(1))
 
     def slots_after_restore() -> int:
         for _ in range(3):
             tree.lead()
-            slots = tree.report("a", waiting(1), incarnation=2).slots
+            slots = tree.report("a", waiting_summary(1), incarnation=2).slots
         return slots
 
     assert slots_after_restore() == 0
@@ -110,13 +110,13 @@ def test_a_new_owner_pauses_only_an_unfinished_rollout(is_finished: bool) -> Non
 def test_only_a_new_failure_stops_a_rollout_even_if_the_count_is_unchanged() -> None:
     tree = Tree()
     history = (["n1"], ["n1"], ["n2"], ["n2", "n3"], ["n3"])
-    assert [bool(tree.lead(failed(*each)).stop) for each in history] == [True, False, True, True, False]
+    assert [bool(tree.lead(failed_summary(*each)).stop) for each in history] == [True, False, True, True, False]
 
 
 def test_the_lowest_domain_that_sees_too_many_failures_stops_the_rollout() -> None:
     tree = Tree(max_failures=1, on_failure="abort")
-    assert not any(tree.report(zone, failed(zone)).stop for zone in "ab")
+    assert not any(tree.report(zone, failed_summary(zone)).stop for zone in "ab")
     assert (stop := tree.lead().stop) is not None
     assert stop.abort
-    assert tree.report("a", failed("a", "a2")).stop
+    assert tree.report("a", failed_summary("a", "a2")).stop
     assert not tree.lead().stop

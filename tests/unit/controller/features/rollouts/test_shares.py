@@ -17,11 +17,11 @@ from tests.unit.controller.features.rollouts.two_people import (
     ADMIN,
     ALICE,
     add_node,
-    control,
-    edit,
-    serving_people,
-    start,
-    until_shown,
+    control_rollout,
+    edit_policy,
+    serve_with_rbac,
+    start_rollout,
+    wait_for_rollout,
 )
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S
@@ -30,13 +30,13 @@ WHOLE, SHARE = "domains/region/policies/r1", "domains/zone/policies/region.r1"
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_people(tmp_path) as served:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_with_rbac(tmp_path) as served:
         for node, domain in (("n1", "zone"), ("n2", "zone"), ("foreign", "region")):
             await add_node(served, node, domain)
-        await start(served, ADMIN, f"{WHOLE}-elsewhere", tags=["none"])
-        await start(served, ADMIN, WHOLE, strategy={"condition": "id != foreign-2"})
-        await until_shown(served, lambda each: sum(w.updating for w in each.waves) == 3, WHOLE)
+        await start_rollout(served, ADMIN, f"{WHOLE}-elsewhere", tags=["none"])
+        await start_rollout(served, ADMIN, WHOLE, strategy={"condition": "id != foreign-2"})
+        await wait_for_rollout(served, lambda each: sum(w.updating for w in each.waves) == 3, WHOLE)
         yield served
 
 
@@ -49,17 +49,17 @@ async def pages(call: Any, request: Any) -> list[Any]:
     return replies
 
 
-async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> None:
-    await served.stub.ControlRollout(
+async def test_share_includes_only_the_domains_own_nodes(controller: Controller) -> None:
+    await controller.stub.ControlRollout(
         rollout_pb2.ControlRolloutRequest(name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"), **ADMIN
     )
-    await until_shown(served, lambda each: each.reason.startswith("foreign (paused by "), WHOLE)
-    share = (await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)).rollout
-    reports = await pages(served.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
+    await wait_for_rollout(controller, lambda each: each.reason.startswith("foreign (paused by "), WHOLE)
+    share = (await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)).rollout
+    reports = await pages(controller.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
     assert (count_wave_nodes(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
     assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
     assert "foreign" not in f"{share} {reports}"
-    whole = await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=WHOLE), **ALICE)
+    whole = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=WHOLE), **ALICE)
     assert whole.rollout.name == SHARE
     for name, code in (
         (f"{WHOLE}-elsewhere", "NOT_FOUND"),
@@ -68,7 +68,7 @@ async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> 
         ("domains/other/policies/region.r1", "NOT_FOUND"),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=code):
-            await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ALICE)
+            await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ALICE)
     for action, name, code in (
         ("RESUME", SHARE, "FAILED_PRECONDITION"),
         ("UNDO", SHARE, "INVALID_ARGUMENT"),
@@ -76,19 +76,21 @@ async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> 
         ("APPROVE", WHOLE, "PERMISSION_DENIED"),
     ):
         with pytest.raises(grpc.aio.AioRpcError, match=code):
-            await control(served, f"ROLLOUT_ACTION_{action}", ALICE, name)
+            await control_rollout(controller, f"ROLLOUT_ACTION_{action}", ALICE, name)
 
 
-async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(served: Controller) -> None:
-    rollouts = served.stub.WatchRollouts(rollout_pb2.WatchRolloutsRequest(domain="zone", include_shares=True), **ALICE)
-    policies = served.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="region"), **ALICE)
+async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(controller: Controller) -> None:
+    rollouts = controller.stub.WatchRollouts(
+        rollout_pb2.WatchRolloutsRequest(domain="zone", include_shares=True), **ALICE
+    )
+    policies = controller.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(domain="region"), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
         for watch, name in ((rollouts, SHARE), (policies, WHOLE)):
             assert (await watch.read()).changed.name == name
             assert (await watch.read()).bookmark
-        await edit(served, ADMIN, f"{WHOLE}-elsewhere", display_name="hidden")
-        await edit(served, ADMIN, WHOLE, display_name="shown")
-        await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, ALICE, SHARE)
+        await edit_policy(controller, ADMIN, f"{WHOLE}-elsewhere", display_name="hidden")
+        await edit_policy(controller, ADMIN, WHOLE, display_name="shown")
+        await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE, ALICE, SHARE)
         replies = [await policies.read()]
         while replies[-1].changed.spec.display_name != "shown":
             replies.append(await policies.read())
@@ -99,13 +101,13 @@ async def test_watch_follows_a_share_and_omits_policies_that_are_not_inherited(s
     assert "foreign" not in str(replies)
 
 
-async def test_running_rollouts_are_listed_before_paused_and_finished_ones(served: Controller) -> None:
+async def test_running_rollouts_are_listed_before_paused_and_finished_ones(controller: Controller) -> None:
     aborted, paused = "domains/zone/policies/a", "domains/zone/policies/b"
     for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
-        await start(served, name=name, components=app("3.0"))
-        await control(served, action, ALICE, name)
-        await until_shown(served, lambda each: each.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
+        await start_rollout(controller, name=name, components=app("3.0"))
+        await control_rollout(controller, action, ALICE, name)
+        await wait_for_rollout(controller, lambda each: each.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
     request = rollout_pb2.ListRolloutsRequest(domain="zone", include_shares=True, active_first=True)
-    replies = await pages(served.stub.ListRollouts, request)
+    replies = await pages(controller.stub.ListRollouts, request)
     assert [each.rollouts[0].name for each in replies] == [SHARE, paused, aborted]
     assert {each.total_size for each in replies} == {3}

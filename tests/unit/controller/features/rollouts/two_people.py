@@ -26,9 +26,9 @@ from souverix.v1 import (
     rollout_pb2,
     supply_chain_pb2,
 )
-from tests.support.builders.components import app, app_of, running_app
+from tests.support.builders.components import app, declared_app, running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -44,9 +44,9 @@ V2 = node_pb2.DesiredState(components=app("2.0"))
 
 
 @contextlib.asynccontextmanager
-async def serving_people(directory: Path) -> AsyncIterator[Controller]:
+async def serve_with_rbac(directory: Path) -> AsyncIterator[Controller]:
     """The domains are "region" with "zone" below it, and "other"."""
-    async with root_served(directory, access=AccessSection("enforce", ("user:admin",))) as served:
+    async with serve_root(directory, access=AccessSection("enforce", ("user:admin",))) as served:
         for domain, parent, role, members in (
             ("region", "global", options_pb2.ROLE_OPERATOR, ["user:olga"]),
             ("zone", "region", options_pb2.ROLE_DOMAIN_ADMIN, ["user:alice", "user:bob"]),
@@ -74,12 +74,14 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
     request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, **fields)
     await served.stub.CreateNode(request, **ADMIN)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await write(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
-    await write(served, Key(domain, f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState(components=running_app("0.1")))
+    await write_unchecked(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
+    await write_unchecked(
+        served, Key(domain, f"nodes/{node}", ACTUAL_STATE), node_pb2.ActualState(components=running_app("0.1"))
+    )
     await served.replica.nodes.catch_up()
 
 
-async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
+async def write_unchecked(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
     """Writes a fact past all rules, as it comes from another controller."""
 
     def draft(proposal: Proposal) -> None:
@@ -91,11 +93,11 @@ async def write(served: Controller, key: Key, body: Any, principal: str = "user:
     await served.replica.journal().submit(draft)
 
 
-async def move(served: Controller, node: str, domain: str, by: Any = ALICE) -> None:
+async def move_node(served: Controller, node: str, domain: str, by: Any = ALICE) -> None:
     await served.stub.MoveNode(node_pb2.MoveNodeRequest(name=f"nodes/{node}", domain=domain), **by)
 
 
-async def start(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
+async def start_rollout(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
     """Creates a policy, by default a staged one for version 2.0."""
     _, domain, _, policy_id = name.split("/")
     spec = {"components": app("2.0"), "strategy": {}} | spec
@@ -107,27 +109,27 @@ async def start_job(served: Controller, by: Any = ALICE, **spec: Any) -> None:
     await served.stub.CreateJob(job_pb2.CreateJobRequest(domain="zone", job_id="j1", spec=spec), **by)
 
 
-async def edit(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
+async def edit_policy(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
     request = policy_pb2.UpdatePolicyRequest(policy={"name": name, "spec": spec})
     request.update_mask.paths.extend(f"spec.{field}" for field in spec)
     await served.stub.UpdatePolicy(request, **by)
 
 
-async def control(served: Controller, action: Any, by: Any, name: str = NAME, **fields: Any) -> str:
+async def control_rollout(served: Controller, action: Any, by: Any, name: str = NAME, **fields: Any) -> str:
     """Controls a rollout, and returns the affected revision."""
     request = rollout_pb2.ControlRolloutRequest(name=name, action=action, **fields)
     return str((await served.stub.ControlRollout(request, **by)).revision)
 
 
 async def approve(served: Controller, by: Any = BOB, name: str = NAME, **fields: Any) -> None:
-    await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, **fields)
+    await control_rollout(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, **fields)
 
 
-async def override(served: Controller, by: Any, reason: str, name: str = NAME, **fields: Any) -> None:
-    await control(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, name, reason=reason, **fields)
+async def override_rollout(served: Controller, by: Any, reason: str, name: str = NAME, **fields: Any) -> None:
+    await control_rollout(served, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, by, name, reason=reason, **fields)
 
 
-async def offer(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:
+async def create_artifact(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:
     spec = artifact_pb2.ArtifactSpec(
         kind=supply_chain_pb2.ARTIFACT_KIND_PACKAGE, component="app", version=version, digest=f"sha256:{digit * 64}"
     )
@@ -141,21 +143,21 @@ async def get_policy(served: Controller, name: str = NAME) -> policy_pb2.Policy:
     return found
 
 
-async def shown(served: Controller, name: str = NAME) -> rollout_pb2.Rollout:
+async def get_rollout(served: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ADMIN)
     found: rollout_pb2.Rollout = reply.rollout
     return found
 
 
-async def until_shown(served: Controller, holds: Any, name: str = NAME) -> rollout_pb2.Rollout:
+async def wait_for_rollout(served: Controller, holds: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout fulfils a condition, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
-        while not holds(found := await shown(served, name)):  # noqa: ASYNC110
+        while not holds(found := await get_rollout(served, name)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     return found
 
 
-def version_of(served: Controller, node: str, domain: str = "zone") -> str:
+def assigned_version(served: Controller, node: str, domain: str = "zone") -> str:
     """Returns the version that is assigned to a node."""
     assigned = Assignments(served.replica.state, domain).read_node(f"nodes/{node}")
-    return app_of(assigned.effective.desired).target_version
+    return declared_app(assigned.effective.desired).target_version

@@ -45,7 +45,7 @@ INTERVALS = (
 )
 
 
-class Tree:
+class RotationTree:
     """The controllers that run, by domain, and the operator of the root's domain."""
 
     def __init__(self, federation: LocalFederation) -> None:
@@ -110,7 +110,7 @@ class Tree:
 
 
 @contextlib.asynccontextmanager
-async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
+async def run_rotation_tree(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
     """Runs all three. The root's file of its authority is also its list of trusted ones, as in the Ansible role."""
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.25)
@@ -120,7 +120,7 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     certificates, config = federation.certificates, federation.config_path(ROOT)
     files = (certificates.authority_file(ROOT), certificates.authority(ROOT) / "ca.pem")
     config.write_text(config.read_text().replace(str(files[0]), str(files[1])))
-    tree = Tree(federation)
+    tree = RotationTree(federation)
     try:
         for plan in PLANS:
             if plan.parent:
@@ -133,14 +133,14 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
             await tree.stop(domain)
 
 
-async def refusal(call: Callable[..., object], *arguments: Any, **fields: Any) -> ApiError:
+async def expect_api_error(call: Callable[..., object], *arguments: Any, **fields: Any) -> ApiError:
     """Makes a blocking call that must be refused."""
     with pytest.raises(ApiError) as caught:
         await asyncio.to_thread(call, *arguments, **fields)
     return caught.value
 
 
-async def recovered(tree: Tree, own: Credentials, agent_key: SigningKey | None) -> Credentials:
+async def recover_credentials(tree: RotationTree, own: Credentials, agent_key: SigningKey | None) -> Credentials:
     key, addresses = new_tls_key(), [tree.federation.enrollment_address(own.identity.domain)]
     issued = await recover(addresses, own, key, agent_key.sign if agent_key else None)
     return Credentials(key, issued.certificates, issued.roots)

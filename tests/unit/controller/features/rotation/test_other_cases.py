@@ -20,19 +20,19 @@ from souverix.trust.keys import to_pem
 from souverix.v1 import lifecycle_pb2, node_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.rotation.rotating import REGION, ROOT, ZONE, Tree, tree_in
+from tests.unit.controller.features.rotation.rotating import REGION, ROOT, ZONE, RotationTree, run_rotation_tree
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "contexts.toml"))
-    async with tree_in(tmp_path, monkeypatch) as running:
+    async with run_rotation_tree(tmp_path, monkeypatch) as running:
         yield running
 
 
-async def run(tree: Tree, *words: object, at: str = "") -> None:
+async def run(tree: RotationTree, *words: object, at: str = "") -> None:
     """Runs a command that must succeed; with `at`, at that domain's controller."""
     federation, options = tree.federation, []
     if at:
@@ -46,13 +46,13 @@ def key_in(directory: Path) -> bytes:
     return compute_certificate_key_hash(parse_pem((directory / "ca.pem").read_bytes())[0])
 
 
-async def rotate(tree: Tree, domain: str) -> None:
+async def rotate(tree: RotationTree, domain: str) -> None:
     await to_thread(tree.operator.start, domain)
     await to_thread(tree.operator.advance, domain, SWITCH)
     await to_thread(tree.operator.advance, domain, FINISH, skip_offline=True)
 
 
-async def test_offline_root_ca_signs_through_files(tree: Tree, tmp_path: Path) -> None:
+async def test_offline_root_ca_signs_through_files(tree: RotationTree, tmp_path: Path) -> None:
     offline, request, signed = (tmp_path / name for name in ("offline", "request.csr", "signed"))
     offline.mkdir()
     write_ca(offline, tree.operator.root.certificates, to_pem(tree.operator.root.key))
@@ -65,7 +65,7 @@ async def test_offline_root_ca_signs_through_files(tree: Tree, tmp_path: Path) -
     assert key_in(signed) in map(compute_certificate_key_hash, tree.credentials(ZONE).ca_chain)
 
 
-async def test_controller_without_a_ca_gets_its_certificate_manually(tree: Tree, tmp_path: Path) -> None:
+async def test_controller_without_a_ca_gets_its_certificate_manually(tree: RotationTree, tmp_path: Path) -> None:
     await tree.stop(ZONE)
     config, signed = tree.federation.config_path(ZONE), tmp_path / "signed"
     unneeded = r"(?m)^(\[ca]\ndirectory = .*|enrollment_address = .*)$"
@@ -84,7 +84,7 @@ async def test_controller_without_a_ca_gets_its_certificate_manually(tree: Tree,
     assert compute_certificate_key_hash(tree.credentials(ZONE).ca_chain[0]) == key_in(signed)
 
 
-async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: Tree) -> None:
+async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: RotationTree) -> None:
     own, _ = await tree.add_node(ZONE, "lost")
     await rotate(tree, ZONE)
     transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
@@ -94,7 +94,9 @@ async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: T
     assert domain == ZONE
 
 
-async def test_parent_restored_to_before_a_rotation_learns_of_it_from_a_bundle(tree: Tree, tmp_path: Path) -> None:
+async def test_parent_restored_to_before_a_rotation_learns_of_it_from_a_bundle(
+    tree: RotationTree, tmp_path: Path
+) -> None:
     backup, stick, child = tmp_path / "global.tar", tmp_path / "stick", f"{REGION}-control"
     data_dir = tree.hosts[ROOT].config.controller.data_dir
     await run(tree, "backup", "create", "--out", backup, at=ROOT)

@@ -18,7 +18,7 @@ from souverix.trust.certificates import compute_certificate_key_hash, find_issue
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import find_reachable_roots, sign_succession
 from souverix.v1.rotation_pb2 import NewRoot
-from tests.support.builders.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 NOW = datetime.now(UTC)
 ACTIONS = [*RotationStep, "authority", "stolen authority", "root", "stolen root", "sign"]
@@ -33,7 +33,7 @@ class RootDomain:
 
     def __init__(self) -> None:
         self.roots = [a_root()]
-        first = to_der(authority_below(self.roots[0], "global", NOW).certificate)
+        first = to_der(create_child_ca(self.roots[0], "global", NOW).certificate)
         self.trust = DomainTrust.parse(CertificateAuthority(domain="global", certificates=[first]))
 
     def do(self, action: RotationStep | str) -> None:
@@ -43,7 +43,7 @@ class RootDomain:
         if isinstance(action, RotationStep):
             fact = phases.apply_step(trust, action, 2)
         elif action == "sign":
-            fact = phases.add_signed_ca(trust, authority_below(signer, "global", NOW).certificate)
+            fact = phases.add_signed_ca(trust, create_child_ca(signer, "global", NOW).certificate)
         elif action.endswith("authority"):
             fact = phases.start_ca_rotation(trust, "id", 2, stolen_ms)
         else:

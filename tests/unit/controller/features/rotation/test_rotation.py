@@ -40,10 +40,10 @@ from tests.unit.controller.features.rotation.rotating import (
     ROOT,
     WHO_AM_I,
     ZONE,
-    Tree,
-    recovered,
-    refusal,
-    tree_in,
+    RotationTree,
+    expect_api_error,
+    recover_credentials,
+    run_rotation_tree,
 )
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
@@ -52,8 +52,8 @@ WITHDRAWN = "CERTIFICATE_AUTHORITY_WITHDRAWN"
 
 
 @pytest.fixture
-async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path, monkeypatch) as running:
+async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
+    async with run_rotation_tree(tmp_path, monkeypatch) as running:
         yield running
 
 
@@ -61,7 +61,7 @@ def keys_above(credentials: Credentials) -> list[bytes]:
     return [compute_certificate_key_hash(each) for each in credentials.ca_chain]
 
 
-async def until_refused(person: Operator, at: str) -> None:
+async def wait_until_rejected(person: Operator, at: str) -> None:
     def is_refused() -> bool:
         try:
             person.call(WHO_AM_I, at)
@@ -72,7 +72,7 @@ async def until_refused(person: Operator, at: str) -> None:
     await until(lambda: to_thread(is_refused), f"the old certificate refused at {at}")
 
 
-async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_everywhere(tree: Tree) -> None:
+async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_everywhere(tree: RotationTree) -> None:
     operator, before = tree.operator, keys_above(tree.credentials(ZONE))
     thief = Operator(tree.federation, ROOT, "never-seen")
     for domain in (REGION, ROOT):
@@ -85,7 +85,7 @@ async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_e
     assert (zone, root) == (before[0], before[3])
     assert not {region, top} & set(before)
     for domain in (ROOT, REGION, ZONE):
-        await until_refused(thief, domain)
+        await wait_until_rejected(thief, domain)
         await to_thread(operator.call, WHO_AM_I, domain)
     await tree.until_stragglers(ROOT, {})
     for host in tree.hosts.values():
@@ -94,7 +94,7 @@ async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_e
     assert len([name for name in entries if name.startswith(SPARE_KEY_PREFIX)]) == 1
 
 
-async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
+async def test_a_restart_in_each_phase_loses_nothing(tree: RotationTree) -> None:
     async def restart() -> None:
         for domain in (ZONE, REGION):
             await tree.stop(domain)
@@ -112,7 +112,9 @@ async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
     assert keys_above(tree.credentials(ZONE))[0] != before[0]
 
 
-async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that_cannot_rotate(tree: Tree) -> None:
+async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that_cannot_rotate(
+    tree: RotationTree,
+) -> None:
     operator = tree.operator
     away, agent_key = await tree.add_node(REGION, "away")
     await tree.add_node(REGION, "earlier", follows=False)
@@ -127,7 +129,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     nodes = {"node:away": OFFLINE, "node:earlier": MANUAL}
     await tree.until_stragglers(ROOT, {f"controller:{ZONE}-control": UNKNOWN, **nodes})
     switch = AdvanceRotationRequest(domain=ROOT, step=SWITCH, skip_offline=True)
-    assert (await refusal(operator.call, switch)).reason == "ROTATION_NOT_READY"
+    assert (await expect_api_error(operator.call, switch)).reason == "ROTATION_NOT_READY"
 
     await tree.start(ZONE)
     await tree.until_stragglers(ROOT, nodes)
@@ -142,7 +144,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
     assert any("node:earlier" in each.details["left_behind"] for each in audits)
 
-    assert (await recovered(tree, away, agent_key)).roots == only
+    assert (await recover_credentials(tree, away, agent_key)).roots == only
     addresses, pinned = [tree.federation.enrollment_address(REGION)], early.root_fingerprint
     secret = ".".join(early.secret.split(".")[:3])
     issued = await enroll(addresses, PinnedRoots(fingerprint=pinned), secret, "new", new_tls_key())
@@ -163,17 +165,17 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
         check_origin(region.issuer.current_ca(), {}, for_child)
 
 
-async def test_switch_waits_for_a_zone_that_disconnected_before_signing(tree: Tree) -> None:
+async def test_switch_waits_for_a_zone_that_disconnected_before_signing(tree: RotationTree) -> None:
     await to_thread(tree.operator.call, StartRotationRequest(domain=ROOT))
     await tree.until_stragglers(ROOT, {f"ca:{ROOT}": MANUAL})
     await tree.stop(ZONE)
     await to_thread(tree.operator.sign, ROOT)
     await until(lambda: tree.lists_only(ROOT, f"controller:{ZONE}-control"), "the zone alone")
     switch = AdvanceRotationRequest(domain=ROOT, step=SWITCH)
-    assert (await refusal(tree.operator.call, switch)).reason == "ROTATION_NOT_READY"
+    assert (await expect_api_error(tree.operator.call, switch)).reason == "ROTATION_NOT_READY"
 
 
-async def test_node_that_missed_two_rotations_recovers_only_with_its_pinned_key(tree: Tree) -> None:
+async def test_node_that_missed_two_rotations_recovers_only_with_its_pinned_key(tree: RotationTree) -> None:
     own, agent_key = await tree.add_node(ZONE, "away")
     for _ in range(2):
         await to_thread(tree.operator.start, ZONE)
@@ -181,12 +183,12 @@ async def test_node_that_missed_two_rotations_recovers_only_with_its_pinned_key(
         await to_thread(tree.operator.advance, ZONE, FINISH, skip_offline=True)
     for key in (None, SigningKey.generate()):
         with pytest.raises(JoinRejected, match="RECOVERY_NEEDS_PINNED_KEY"):
-            await recovered(tree, own, key)
-    returned = await recovered(tree, own, agent_key)
+            await recover_credentials(tree, own, key)
+    returned = await recover_credentials(tree, own, agent_key)
     assert returned.ca_chain == tree.credentials(ZONE).ca_chain
 
 
-async def test_rollback_waits_for_clients_that_already_switched(tree: Tree) -> None:
+async def test_rollback_waits_for_clients_that_already_switched(tree: RotationTree) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     bob = Operator(tree.federation, ZONE)
     before = keys_above(tree.credentials(ZONE))
@@ -204,7 +206,7 @@ async def test_rollback_waits_for_clients_that_already_switched(tree: Tree) -> N
     assert len((await to_thread(operator.status, ZONE)).withdrawn) == 1
 
 
-async def test_zone_permissions_allow_viewing_its_rotation_but_not_changing_any(tree: Tree) -> None:
+async def test_zone_permissions_allow_viewing_its_rotation_but_not_changing_any(tree: RotationTree) -> None:
     binding = access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id="bob", durable_at=ROOT)
     binding.spec.role = options_pb2.ROLE_DOMAIN_ADMIN
     binding.spec.members.append("user:bob")
@@ -217,10 +219,10 @@ async def test_zone_permissions_allow_viewing_its_rotation_but_not_changing_any(
             AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK),
             rotation_pb2.GetRotationRequest(domain=REGION),
         ):
-            assert (await refusal(user.call, request, at)).reason == "ACCESS_DENIED"
+            assert (await expect_api_error(user.call, request, at)).reason == "ACCESS_DENIED"
 
 
-async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> None:
+async def test_compromised_ca_is_no_longer_trusted(tree: RotationTree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
@@ -235,28 +237,28 @@ async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> 
 
     await to_thread(operator.start, ZONE, compromise_time=since)
     for domain in (ZONE, REGION):
-        await until_refused(thief, domain)
+        await wait_until_rejected(thief, domain)
     back = AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK)
-    assert "cannot roll back" in (await refusal(operator.call, back)).message
+    assert "cannot roll back" in (await expect_api_error(operator.call, back)).message
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL, "user:operator": MANUAL})
     await to_thread(thief.follow)
-    await until_refused(thief, ZONE)
+    await wait_until_rejected(thief, ZONE)
     await to_thread(operator.advance, ZONE, FINISH)
 
     with pytest.raises(JoinRejected, match="pinned after the CA was compromised"):
-        await recovered(tree, planted, planted_key)
+        await recover_credentials(tree, planted, planted_key)
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     relay = stolen.issue(key.public_key(), Kind.RELAY, "honest", datetime.now(UTC))
     with pytest.raises(JoinRejected, match="not pinned for relay:honest"):
-        await recovered(tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key)
+        await recover_credentials(tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key)
     addresses, pinned = [tree.federation.enrollment_address(ZONE)], PinnedRoots(roots=honest.roots)
     with pytest.raises(JoinRejected, match="JOIN_TOKEN_REVOKED"):
         await enroll(addresses, pinned, ".".join(made.secret.split(".")[:3]), "n9", new_tls_key())
-    await recovered(tree, honest, honest_key)
+    await recover_credentials(tree, honest, honest_key)
 
 
-async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(tree: Tree, clock: Clock) -> None:
+async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(tree: RotationTree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
@@ -272,11 +274,11 @@ async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(tr
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL})
     with pytest.raises(JoinRejected, match="pinned after the CA was compromised"):
-        await recovered(tree, planted, planted_key)
-    await recovered(tree, honest, honest_key)
+        await recover_credentials(tree, planted, planted_key)
+    await recover_credentials(tree, honest, honest_key)
 
 
-async def test_compromised_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
+async def test_compromised_root_is_replaced_without_a_succession(tree: RotationTree, clock: Clock) -> None:
     operator, since = tree.operator, StartRotationRequest().compromise_time
     own, agent_key = await tree.add_node(ZONE, "n1")
     thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()
@@ -286,15 +288,15 @@ async def test_compromised_root_is_replaced_without_a_succession(tree: Tree, clo
     since.GetCurrentTime()
     await clock.advance(seconds=1)
     start = StartRotationRequest(domain=ROOT, compromise_time=since)
-    assert (await refusal(operator.call, start)).reason == "ROTATION_LOCKS_CALLER_OUT"
+    assert (await expect_api_error(operator.call, start)).reason == "ROTATION_LOCKS_CALLER_OUT"
 
     await to_thread(operator.start_root, compromise_time=since)
-    await until_refused(thief, ZONE)
+    await wait_until_rejected(thief, ZONE)
     add_roots(operator.directory, [operator.root.certificate])
     await to_thread(operator.advance, ROOT, SWITCH)
     await to_thread(operator.advance, ROOT, FINISH)
     with pytest.raises(JoinRejected, match="failed to verify the certificate"):
-        await recovered(tree, own, agent_key)
+        await recover_credentials(tree, own, agent_key)
     trust = read_domain_trust(tree.hosts[ROOT].replica.state, ROOT)
     assert trust is not None
     addresses, pin = [tree.federation.enrollment_address(ZONE)], fingerprint(trust.roots[0])

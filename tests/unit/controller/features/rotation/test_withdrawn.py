@@ -31,7 +31,15 @@ from souverix.trust.succession import is_bundle_installed
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest
-from tests.unit.controller.features.rotation.rotating import REGION, WHO_AM_I, ZONE, Tree, recovered, refusal, tree_in
+from tests.unit.controller.features.rotation.rotating import (
+    REGION,
+    WHO_AM_I,
+    ZONE,
+    RotationTree,
+    expect_api_error,
+    recover_credentials,
+    run_rotation_tree,
+)
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.waiting import until
@@ -40,13 +48,13 @@ CHILD = f"{ZONE}-control"
 
 
 @pytest.fixture
-async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path, monkeypatch) as running:
+async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
+    async with run_rotation_tree(tmp_path, monkeypatch) as running:
         running.operator = Operator(running.federation, REGION)
         yield running
 
 
-async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) -> None:
+async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: RotationTree) -> None:
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     real, signer = tree.credentials(ZONE), tree.hosts[ZONE].replica.signer.current
     leaf = stolen.issue(key.public_key(), Kind.CONTROLLER, CHILD, real.leaf.not_valid_before_utc)
@@ -77,7 +85,7 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
     await to_thread(tree.operator.advance, ZONE, FINISH)
 
 
-async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_controller(tree: Tree) -> None:
+async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_controller(tree: RotationTree) -> None:
     await tree.stop(ZONE)
     await to_thread(tree.operator.start, ZONE)
     region = tree.hosts[REGION].replica
@@ -106,7 +114,7 @@ async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_contr
     await tree.hosts[ZONE].replica.journal().submit(by_a_taken_one)
 
 
-async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(tree: Tree) -> None:
+async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(tree: RotationTree) -> None:
     operator, bob = tree.operator, Operator(tree.federation, ZONE)
     old, agent_key = await tree.add_node(ZONE, "away")
     addresses = [tree.federation.enrollment_address(ZONE)]
@@ -120,7 +128,7 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(tree: Tre
     await to_thread(operator.start, ZONE)
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:away": OFFLINE, "user:operator": MANUAL})
-    assert "souverixctl auth join" in (await refusal(bob.call, WHO_AM_I)).next_step
+    assert "souverixctl auth join" in (await expect_api_error(bob.call, WHO_AM_I)).next_step
     await to_thread(operator.advance, ZONE, FINISH)
     assert await to_thread(_is_ca_rotated_out, old, addresses)
 
@@ -130,13 +138,13 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(tree: Tre
     assert bundle is not None
     files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
     certificate = AgentCertificate(files, EventLog("away"))
-    certificate.replace(await recovered(tree, old, agent_key))
+    certificate.replace(await recover_credentials(tree, old, agent_key))
     restarted = AgentCertificate(files, EventLog("away"))
     assert is_bundle_installed(restarted.installed_trust(), bundle)
 
 
 async def test_user_can_renew_before_the_controller_switches_its_certificate(
-    tree: Tree, monkeypatch: pytest.MonkeyPatch
+    tree: RotationTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bob, issuer = Operator(tree.federation, ZONE), tree.hosts[ZONE].issuer
     name = tree.federation.certificates.server_name(ZONE)

@@ -31,17 +31,17 @@ from souverix.trust.secret_values import compute_secret_id, decrypt_secrets, enc
 from souverix.v1 import secret_pb2, signing_key_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.builders.components import app
-from tests.unit.controller.features.moves.moving_zone import call, in_sync, moved, refusal
+from tests.unit.controller.features.moves.moving_zone import call_rpc, move_zone, rpc_error_text, wait_until_in_sync
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 NODE_KEY, VALUE = X25519PrivateKey.generate(), "correct horse"
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path) as tree:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
@@ -64,7 +64,9 @@ def secret_for(key: secret_pb2.SecretKey) -> str:
     return encrypt_secret(VALUE, X25519PublicKey.from_public_bytes(key.key.public_key), ("password",), key.name)
 
 
-def sent(place: Controller, domain: str, text: str, field: str = "password") -> action_pb2.ResolvedConfig:
+def config_sent_to_node(
+    place: Controller, domain: str, text: str, field: str = "password"
+) -> action_pb2.ResolvedConfig:
     apply = action_pb2.ResolvedConfig()
     apply.components["db"].document.update({field: text})
     link: Any = SimpleNamespace(domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw())
@@ -72,15 +74,15 @@ def sent(place: Controller, domain: str, text: str, field: str = "password") -> 
     return apply
 
 
-def received(place: Controller, domain: str, text: str, field: str = "password") -> Any:
+def read_as_node(place: Controller, domain: str, text: str, field: str = "password") -> Any:
     """Returns what a node of a domain reads, or why it does not."""
-    apply = sent(place, domain, text, field)
+    apply = config_sent_to_node(place, domain, text, field)
     if apply.secrets:
         return decrypt_secrets(text, NODE_KEY, (field,), apply.secrets)
     return apply.withheld_secrets[compute_secret_id(text)]
 
 
-async def test_key_is_created_on_request_and_distributed_only_downstream(tree: Tree) -> None:
+async def test_key_is_created_on_request_and_distributed_only_downstream(tree: ControllerTree) -> None:
     key = await key_of(tree["a"], "a")
     await until(lambda: has(tree["zone"], key))
     await until(lambda: wrapped_key("zone", key.name).read(tree["global"].state))
@@ -88,27 +90,27 @@ async def test_key_is_created_on_request_and_distributed_only_downstream(tree: T
     await key_of(tree["global"], "b")
     assert [domain for domain in tree.places if has(tree[domain], key)] == ["a", "zone"]
     text = secret_for(key)
-    assert received(tree["zone"], "zone", text) == VALUE
-    assert "for another field" in received(tree["zone"], "zone", text, "banner")
-    first, second = (sent(tree["zone"], "zone", text) for _ in range(2))
+    assert read_as_node(tree["zone"], "zone", text) == VALUE
+    assert "for another field" in read_as_node(tree["zone"], "zone", text, "banner")
+    first, second = (config_sent_to_node(tree["zone"], "zone", text) for _ in range(2))
     assert first != second
     assert desired_state_digest(first) == desired_state_digest(second)
 
 
-async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) -> None:
+async def test_two_domains_of_one_controller_do_not_share_secrets(tree: ControllerTree) -> None:
     zone = tree["zone"]
     for tenant in ("t1", "t2"):
-        await call(zone, "CreateDomain", domain_id=tenant, spec={"parent": "zone", "kind": "DOMAIN_KIND_TENANT"})
+        await call_rpc(zone, "CreateDomain", domain_id=tenant, spec={"parent": "zone", "kind": "DOMAIN_KIND_TENANT"})
     key, other = await key_of(zone, "t1"), await key_of(zone, "t2")
     text = secret_for(key)
-    assert received(zone, "t1", text) == VALUE
+    assert read_as_node(zone, "t1", text) == VALUE
     for domain in ("t2", "zone"):
-        assert "is encrypted for domain t1" in received(zone, domain, text)
-    assert "does not have key" in received(zone, "t2", text.replace("t1/", "t2/"))
-    assert "is corrupt" in received(zone, "t2", text.replace(key.name, other.name))
+        assert "is encrypted for domain t1" in read_as_node(zone, domain, text)
+    assert "does not have key" in read_as_node(zone, "t2", text.replace("t1/", "t2/"))
+    assert "is corrupt" in read_as_node(zone, "t2", text.replace(key.name, other.name))
 
 
-async def test_revoked_controller_gets_no_new_keys_and_a_late_joiner_gets_all(tree: Tree) -> None:
+async def test_revoked_controller_gets_no_new_keys_and_a_late_joiner_gets_all(tree: ControllerTree) -> None:
     root = tree["global"]
     await tree["b"].stop()
     old = await key_of(root, "global")
@@ -122,7 +124,9 @@ async def test_revoked_controller_gets_no_new_keys_and_a_late_joiner_gets_all(tr
     assert wrapped_key("zone", new.name).read(root.state) is None
 
 
-async def test_keys_are_never_wrapped_for_an_unauthenticated_key(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keys_are_never_wrapped_for_an_unauthenticated_key(
+    tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
     root, region = tree["global"], tree["a"]
     forged, key = await key_of(root, "zone"), await key_of(root, "a")
     await until(lambda: has(tree["zone"], key))
@@ -145,31 +149,31 @@ async def test_keys_are_never_wrapped_for_an_unauthenticated_key(tree: Tree, mon
     assert wrapped_key("zone", key.name).require(region.state).controller_key != forged.controller_key
 
 
-async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(tree: Tree) -> None:
+async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(tree: ControllerTree) -> None:
     root = tree["global"]
     keys = {domain: await key_of(root, domain) for domain in tree.places}
-    await in_sync(root, "zone")
-    successor = await moved(tree)
+    await wait_until_in_sync(root, "zone")
+    successor = await move_zone(tree)
     await until(lambda: has(successor, keys["global"]) and has(successor, keys["b"]))
     for domain in ("zone", "b", "global"):
-        assert received(successor, "zone-b", secret_for(keys[domain])) == VALUE
-    assert "is encrypted for domain a" in received(successor, "zone-b", secret_for(keys["a"]))
+        assert read_as_node(successor, "zone-b", secret_for(keys[domain])) == VALUE
+    assert "is encrypted for domain a" in read_as_node(successor, "zone-b", secret_for(keys["a"]))
     assert (await key_of(root, "a")).name != keys["a"].name
 
 
-async def test_keys_survive_an_authority_transfer(tree: Tree) -> None:
+async def test_keys_survive_an_authority_transfer(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]
-    await call(tree["a"], "TransferAuthority", domain="zone", to_controller="a-control")
+    await call_rpc(tree["a"], "TransferAuthority", domain="zone", to_controller="a-control")
     await until(lambda: zone.state.authority.is_master_of_record("a-control", "zone"))
     own, above = await key_of(root, "zone"), await key_of(root, "global")
     await until(lambda: has(zone, above))
     assert not has(tree["a"], own)
-    await call(tree["a"], "TransferAuthority", domain="zone", to_controller="zone-control")
+    await call_rpc(tree["a"], "TransferAuthority", domain="zone", to_controller="zone-control")
     await until(lambda: root.state.authority.is_master_of_record("zone-control", "zone"))
     assert await key_of(root, "zone") == own
 
 
-async def test_controller_that_lost_its_seed_gets_upstream_keys_again(tree: Tree) -> None:
+async def test_controller_that_lost_its_seed_gets_upstream_keys_again(tree: ControllerTree) -> None:
     root, region = tree["global"], tree["a"]
     above, lost = await key_of(root, "global"), await key_of(root, "a")
     await until(lambda: has(region, above) and has(tree["zone"], lost))
@@ -181,11 +185,11 @@ async def test_controller_that_lost_its_seed_gets_upstream_keys_again(tree: Tree
     await region.start()
     await until(lambda: published_key("a").require(root.state).name != lost.name, "a new key")
     await until(lambda: has(region, above), "the root's key")
-    assert "does not have key" in received(region, "a", secret_for(lost))
-    assert received(tree["zone"], "zone", secret_for(lost)) == VALUE
+    assert "does not have key" in read_as_node(region, "a", secret_for(lost))
+    assert read_as_node(tree["zone"], "zone", secret_for(lost)) == VALUE
 
 
-async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: Tree) -> None:
+async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: ControllerTree) -> None:
     root, zone = tree["global"], tree["zone"]
     old = [await key_of(root, domain) for domain in ("global", "zone")]
     await until(lambda: has(zone, old[0]))
@@ -217,7 +221,7 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: T
     assert not any(thief.find_private_key(key.name) for key in new)
 
 
-async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: Tree) -> None:
+async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: ControllerTree) -> None:
     root = tree["global"]
     seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation="f")
     await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)
@@ -227,22 +231,24 @@ async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree
     assert (await key_of(root, "global")).generation == 2
 
 
-async def test_secret_that_no_node_could_decrypt_is_rejected(tree: Tree) -> None:
+async def test_secret_that_no_node_could_decrypt_is_rejected(tree: ControllerTree) -> None:
     root = tree["global"]
     for domain in ("t1", "t2"):
-        await call(root, "CreateDomain", domain_id=domain, spec={"parent": "global"})
+        await call_rpc(root, "CreateDomain", domain_id=domain, spec={"parent": "global"})
     values = {"components": app(configuration={"password": secret_for(await key_of(root, "t1"))})}
     writes: dict[str, Any] = {
         "CreatePolicy": {"policy_id": "p", "spec": values},
         "CreateNode": {"node_id": "n", "desired_state": values},
     }
     for method, fields in writes.items():
-        assert "is encrypted for domain t1" in await refusal(root, method, domain="t2", **fields)
-        await call(root, method, domain="t1", **fields)
-    await call(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
+        assert "is encrypted for domain t1" in await rpc_error_text(root, method, domain="t2", **fields)
+        await call_rpc(root, method, domain="t1", **fields)
+    await call_rpc(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
 
 
-async def test_new_ca_certifies_the_same_key_again(tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_ca_certifies_the_same_key_again(
+    tree: ControllerTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     region = tree["b"]
     name = (await key_of(region, "b")).name
     for directory in ("first", "second"):

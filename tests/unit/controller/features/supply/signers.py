@@ -27,7 +27,7 @@ PROVENANCE = "https://slsa.dev/provenance/v1"
 BUILDER = "https://build.example/v1"
 
 
-def pem_of(key: Any) -> str:
+def encode_public_key(key: Any) -> str:
     """A public key as a policy names it."""
     pem: bytes = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     return pem.decode()
@@ -40,10 +40,10 @@ def public_key(signer: CryptoSigner) -> Any:
 
 def public_pem(signer: CryptoSigner) -> str:
     """The public key of an ecosystem signer, as a policy names it."""
-    return pem_of(public_key(signer))
+    return encode_public_key(public_key(signer))
 
 
-def statement(predicate_type: str, predicate: dict[str, Any], *subjects: str) -> bytes:
+def in_toto_statement(predicate_type: str, predicate: dict[str, Any], *subjects: str) -> bytes:
     """An in-toto statement about SHA-256 digests."""
     return json.dumps(
         {
@@ -55,23 +55,23 @@ def statement(predicate_type: str, predicate: dict[str, Any], *subjects: str) ->
     ).encode()
 
 
-def provenance(*subjects: str, builder: str = BUILDER) -> bytes:
+def slsa_provenance(*subjects: str, builder: str = BUILDER) -> bytes:
     """Returns SLSA provenance v1, as a builder makes it."""
     predicate = {
         "buildDefinition": {"buildType": "https://build.example/type", "externalParameters": {}},
         "runDetails": {"builder": {"id": builder}},
     }
-    return statement(PROVENANCE, predicate, *(subjects or (DIGEST,)))
+    return in_toto_statement(PROVENANCE, predicate, *(subjects or (DIGEST,)))
 
 
-def enveloped(signer: CryptoSigner, payload: bytes) -> artifact_pb2.SignedEnvelope:
+def signed_envelope(signer: CryptoSigner, payload: bytes) -> artifact_pb2.SignedEnvelope:
     """Returns a signed envelope, made with `securesystemslib`."""
     envelope = Envelope(payload, "application/vnd.in-toto+json", {})
     envelope.sign(signer)
     return artifact_pb2.SignedEnvelope(document=json.dumps(envelope.to_dict()).encode())
 
 
-def bundled(envelope: artifact_pb2.SignedEnvelope, **material: Any) -> artifact_pb2.SignedEnvelope:
+def sigstore_bundle(envelope: artifact_pb2.SignedEnvelope, **material: Any) -> artifact_pb2.SignedEnvelope:
     """An envelope in a Sigstore bundle, as cosign and model-signing write it."""
     bundle = {
         "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
@@ -81,7 +81,7 @@ def bundled(envelope: artifact_pb2.SignedEnvelope, **material: Any) -> artifact_
     return artifact_pb2.SignedEnvelope(document=json.dumps(bundle).encode())
 
 
-def spec(*envelopes: artifact_pb2.SignedEnvelope, **fields: Any) -> artifact_pb2.ArtifactSpec:
+def image_spec(*envelopes: artifact_pb2.SignedEnvelope, **fields: Any) -> artifact_pb2.ArtifactSpec:
     """A container image with envelopes."""
     return artifact_pb2.ArtifactSpec(
         kind=supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE,
@@ -93,18 +93,20 @@ def spec(*envelopes: artifact_pb2.SignedEnvelope, **fields: Any) -> artifact_pb2
     )
 
 
-def trusted(signer: CryptoSigner, *uses: Any, name: str = "build-system", **fields: Any) -> artifact_pb2.TrustedSigner:
+def trusted_signer(
+    signer: CryptoSigner, *uses: Any, name: str = "build-system", **fields: Any
+) -> artifact_pb2.TrustedSigner:
     """An entry of a policy for a signer's key."""
     return artifact_pb2.TrustedSigner(name=name, public_key_pem=public_pem(signer), uses=uses, **fields)
 
 
-class Authority:
+class FactoryCa:
     """A certificate authority of a factory."""
 
     def __init__(
         self,
         name: str = "factory-ca",
-        above: Authority | None = None,
+        above: FactoryCa | None = None,
         path_length: int | None = 1,
         now_ms: int = NOW_MS,
     ) -> None:
@@ -124,7 +126,7 @@ class Authority:
         return self.certificate.public_bytes(Encoding.PEM).decode()
 
 
-def der(*certificates: x509.Certificate) -> list[bytes]:
+def der_chain(*certificates: x509.Certificate) -> list[bytes]:
     """Returns a certificate chain in DER, as evidence contains it."""
     return [each.public_bytes(Encoding.DER) for each in certificates]
 
@@ -132,7 +134,7 @@ def der(*certificates: x509.Certificate) -> list[bytes]:
 def _certificate(
     subject: str,
     key: Any,
-    authority: Authority,
+    authority: FactoryCa,
     own: str,
     *,
     ca: bool,

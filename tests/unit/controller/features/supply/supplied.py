@@ -30,40 +30,42 @@ async def verify_controller(root: Controller, *signers: artifact_pb2.TrustedSign
     return (await root.stub.UpdateSupplyPolicy(request)).policy
 
 
-async def create(
+async def create_artifact(
     root: Controller, declared: artifact_pb2.ArtifactSpec, id_: str = "rempart-1-4-7", **fields: Any
 ) -> Any:
     request = artifact_pb2.CreateArtifactRequest(domain="global", artifact_id=id_, spec=declared, **fields)
     return (await root.stub.CreateArtifact(request)).artifact
 
 
-async def get(root: Controller) -> artifact_pb2.Artifact:
+async def get_artifact(root: Controller) -> artifact_pb2.Artifact:
     reply = await root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME))
     artifact: artifact_pb2.Artifact = reply.artifact
     return artifact
 
 
-async def artifact_when(root: Controller, holds: Any) -> artifact_pb2.Artifact:
+async def wait_for_artifact(root: Controller, holds: Any) -> artifact_pb2.Artifact:
     async def matching() -> artifact_pb2.Artifact | None:
-        artifact = await get(root)
+        artifact = await get_artifact(root)
         return artifact if holds(artifact) else None
 
     found: artifact_pb2.Artifact = await until(matching, "the artifact")
     return found
 
 
-def pieces(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomRequest]:
+def upload_requests(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomRequest]:
     for at in range(0, len(data), size):
         yield artifact_pb2.UploadSbomRequest(data=data[at : at + size])
 
 
-def bom(count: int = 3) -> bytes:
+def cyclonedx_sbom(count: int = 3) -> bytes:
     components = [{"type": "library", "name": f"c{n}", "purl": f"pkg:deb/debian/c{n}@1.{n}"} for n in range(count)]
     document = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}
     return json.dumps(document).encode()
 
 
-async def report(root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True) -> str:
+async def report_sbom(
+    root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
+) -> str:
     """A node of the root's domain with an SBOM, as a report of its agent leaves it."""
     inventory = observation_pb2.Inventory(hostname=f"{node}-{sequence}")
     inventory.observe_time.FromMilliseconds(NOW_MS + sequence)

@@ -27,38 +27,40 @@ from souverix.v1 import (
     policy_pb2,
     supply_chain_pb2,
 )
-from tests.unit.controller.features.rollouts.rollout_steps import start
+from tests.unit.controller.features.rollouts.rollout_steps import start_rollout
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     PAYLOAD,
-    Authority,
-    der,
-    enveloped,
-    provenance,
-    spec,
-    trusted,
+    FactoryCa,
+    der_chain,
+    image_spec,
+    signed_envelope,
+    slsa_provenance,
+    trusted_signer,
 )
-from tests.unit.controller.features.supply.supplied import NAME, VERIFIED, create, verify_controller
+from tests.unit.controller.features.supply.supplied import NAME, VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone
 from tools.lab.waiting import DEADLINE_S
 
 REMPART = "souverix-rempart"
 
 
-def wanting(version: str, component: str = REMPART) -> node_pb2.DesiredState:
+def desired_version(version: str, component: str = REMPART) -> node_pb2.DesiredState:
     return node_pb2.DesiredState(components={component: node_pb2.ComponentSpec(target_version=version)})
 
 
 async def create_node(root: Controller, node: str, version: str = "", component: str = REMPART) -> Any:
     request = node_pb2.CreateNodeRequest(domain="global", node_id=node)
     if version:
-        request.desired_state.CopyFrom(wanting(version, component))
+        request.desired_state.CopyFrom(desired_version(version, component))
     return await root.stub.CreateNode(request)
 
 
 async def desire(root: Controller, node: str, version: str) -> Any:
-    request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", desired_state=wanting(version)))
+    request = node_pb2.UpdateNodeRequest(
+        node=node_pb2.Node(name=f"nodes/{node}", desired_state=desired_version(version))
+    )
     return await root.stub.UpdateNode(request)
 
 
@@ -69,12 +71,12 @@ async def effective_of(root: Controller, node: str) -> node_pb2.EffectiveDesired
 
 
 async def test_closed_gate_admits_verified_versions_only(root: Controller, builder: CryptoSigner) -> None:
-    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await create(root, spec(enveloped(builder, provenance())))
-    unsigned = spec()
+    await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
+    unsigned = image_spec()
     unsigned.version = "1.4.8"
-    await create(root, unsigned, "rempart-1-4-8")
+    await create_artifact(root, unsigned, "rempart-1-4-8")
     await create_node(root, "n1")
 
     for version in ("1.4.7", "souverix-rempart-1.4.7"):
@@ -88,27 +90,29 @@ async def test_closed_gate_admits_verified_versions_only(root: Controller, build
         (create_node(root, "n2", "9.9"), "no artifact is registered for"),
         (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact is registered for"),
     ):
-        code, info, message = await refusal(call)
+        code, info, message = await expect_rpc_error(call)
         assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "VERSION_NOT_VERIFIED")
         assert words in message
     policy = policy_pb2.CreatePolicyRequest(
-        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=wanting("9.9").components)
+        domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=desired_version("9.9").components)
     )
-    _, info, _ = await refusal(root.stub.CreatePolicy(policy))
+    _, info, _ = await expect_rpc_error(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
     policy.spec.components[REMPART].target_version = "1.4.7"
     policy.spec.components["agent"].target_version = "1.4.7"
-    _, info, _ = await refusal(root.stub.CreatePolicy(policy))
+    _, info, _ = await expect_rpc_error(root.stub.CreatePolicy(policy))
     assert info.reason == "VERSION_NOT_VERIFIED"
-    batch = node_pb2.BatchUpdateNodesRequest(items=[{"node": {"name": "nodes/n1", "desired_state": wanting("9.9")}}])
+    batch = node_pb2.BatchUpdateNodesRequest(
+        items=[{"node": {"name": "nodes/n1", "desired_state": desired_version("9.9")}}]
+    )
     statuses = (await root.stub.BatchUpdateNodes(batch)).results
     assert "no artifact is registered for" in statuses[0].status.message
 
 
 async def test_closed_gate_rejects_a_rollout_of_an_unverified_version(root: Controller, builder: CryptoSigner) -> None:
-    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    _, info, _ = await refusal(start(root, target=wanting("6.6").components))
+    _, info, _ = await expect_rpc_error(start_rollout(root, target=desired_version("6.6").components))
     assert info.reason == "VERSION_NOT_VERIFIED"
 
 
@@ -129,7 +133,7 @@ async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_ef
     change = node_pb2.Node(name="nodes/n1")
     change.desired_state.components["agent"].target_version = "8.8"
     await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=change))
-    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
 
     effective = await effective_of(root, "n1")
@@ -141,9 +145,9 @@ async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_ef
         (REMPART, "9.9", "nodes/n1"),
     ]
 
-    declared = spec(enveloped(builder, provenance()))
+    declared = image_spec(signed_envelope(builder, slsa_provenance()))
     declared.version = "9.9"
-    await create(root, declared)
+    await create_artifact(root, declared)
     assert delivered_components() == {REMPART}
 
     await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -156,12 +160,12 @@ async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_ef
 
 async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, builder: CryptoSigner) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
-    async with zone_served(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
+    async with serve_zone(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
         believed = artifact_pb2.SupplyPolicySpec(
             enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE,
-            signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)],
+            signers=[trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)],
         )
-        declared = spec(enveloped(builder, provenance()))
+        declared = image_spec(signed_envelope(builder, slsa_provenance()))
         digest = "sha256:" + hashlib.sha256(declared.SerializeToString(deterministic=True)).hexdigest()
 
         def write(aspect: Aspect, subject: str, body: Any) -> None:
@@ -170,10 +174,10 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, 
         write(SUPPLY_POLICY, "domains/global", believed)
         write(EXISTENCE, "artifacts/r", facts_pb2.Existence(exists=True))
         write(ARTIFACT, "artifacts/r", declared)
-        await hand_over(parent, zone)
+        await replicate_log(parent, zone)
         request = node_pb2.CreateNodeRequest(domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec())
-        request.desired_state.CopyFrom(wanting("1.4.7"))
-        _, info, message = await refusal(zone.stub.CreateNode(request))
+        request.desired_state.CopyFrom(desired_version("1.4.7"))
+        _, info, message = await expect_rpc_error(zone.stub.CreateNode(request))
         assert (info.reason, "has not been verified yet" in message) == ("VERSION_NOT_VERIFIED", True)
 
         verdict = artifact_pb2.ArtifactVerdict(
@@ -183,7 +187,7 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, 
             trust_digest=trust_digest(effective_policy(parent.state, "global")),
         )
         write(ARTIFACT_VERDICT, "artifacts/r", verdict)
-        await hand_over(parent, zone)
+        await replicate_log(parent, zone)
         await zone.stub.CreateNode(request)
 
         stricter = artifact_pb2.SupplyPolicySpec(requirements=[artifact_pb2.REQUIREMENT_SBOM])
@@ -196,7 +200,7 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, 
 
 async def run_version(root: Controller, node: str, version: str) -> None:
     body = node_pb2.ActualState()
-    body.components.add(name=spec().component, version=version, digest=spec().digest)
+    body.components.add(name=image_spec().component, version=version, digest=image_spec().digest)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")
     )
@@ -210,11 +214,11 @@ async def violations(root: Controller) -> list[Any]:
 async def test_nodes_running_unverified_software_are_listed_and_raise_items(
     root: Controller, builder: CryptoSigner
 ) -> None:
-    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry)
-    await create(root, spec(enveloped(builder, provenance())))
+    await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
     for node, version in (("good", "1.4.7"), ("bad", "1.4.8"), ("mute", "")):
-        await create_node(root, node, component=spec().component)
+        await create_node(root, node, component=image_spec().component)
         if version:
             await run_version(root, node, version)
 
@@ -241,21 +245,21 @@ async def test_nodes_running_unverified_software_are_listed_and_raise_items(
 
 async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> None:
     now_ms = int(time.time() * 1000)
-    factory = Authority("factory-ca", now_ms=now_ms)
+    factory = FactoryCa("factory-ca", now_ms=now_ms)
     key = ec.generate_private_key(ec.SECP256R1())
     leaf = factory.issue("line-1", key.public_key(), until_ms=now_ms + DAY_MS)
     believed = artifact_pb2.TrustedSigner(
         name="factory-ca", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
     )
     await verify_controller(root, believed)
-    firmware = spec(
+    firmware = image_spec(
         payload_signature=artifact_pb2.PayloadSignature(
-            signature=key.sign(PAYLOAD, ec.ECDSA(hashes.SHA256())), certificates=der(leaf)
+            signature=key.sign(PAYLOAD, ec.ECDSA(hashes.SHA256())), certificates=der_chain(leaf)
         )
     )
     firmware.kind = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
     firmware.component, firmware.version = "gw-100", "2.1.3"
-    artifact = await create(root, firmware)
+    artifact = await create_artifact(root, firmware)
     assert artifact.verdict.state == VERIFIED
     hardware = supply_chain_pb2.HardwareIdentity(model="gw-100", firmware_baseline="2.1.0")
     await root.stub.CreateNode(
@@ -271,7 +275,7 @@ async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> N
     assert (shown.artifact, shown.provenance, shown.provenance_ref) == (NAME, "", "")
     assert [each.subject for each in shown.signature_chain] == ["CN=line-1"]
 
-    believed.root_certificate_pem = Authority("other-ca", now_ms=now_ms).pem
+    believed.root_certificate_pem = FactoryCa("other-ca", now_ms=now_ms).pem
     await verify_controller(root, believed)
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     assert shown.signature

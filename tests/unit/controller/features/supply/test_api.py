@@ -23,70 +23,70 @@ from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     DIGEST,
-    Authority,
-    der,
-    enveloped,
-    provenance,
+    FactoryCa,
+    der_chain,
+    image_spec,
     public_key,
-    spec,
-    trusted,
+    signed_envelope,
+    slsa_provenance,
+    trusted_signer,
 )
 from tests.unit.controller.features.supply.supplied import (
     NAME,
     UNVERIFIABLE,
     VERIFIED,
-    artifact_when,
-    bom,
-    create,
-    get,
-    pieces,
+    create_artifact,
+    cyclonedx_sbom,
+    get_artifact,
+    upload_requests,
     verify_controller,
+    wait_for_artifact,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone
 from tools.lab.waiting import DEADLINE_S
 
 
 async def test_created_artifact_is_verified_and_its_verdict_is_recorded(
     root: Controller, builder: CryptoSigner
 ) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2))
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2))
 
-    artifact = await create(root, spec(enveloped(builder, provenance())))
+    artifact = await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
 
     assert (artifact.name, artifact.domain) == (NAME, "global")
     verdict = artifact.verdict
     assert (verdict.state, verdict.verifier, artifact.verdict_stale) == (VERIFIED, "global-control", False)
     assert json.loads(verdict.summary)["payloadType"] == "application/vnd.in-toto+json"
-    assert (await get(root)) == artifact
+    assert (await get_artifact(root)) == artifact
 
 
 async def test_trust_change_triggers_reverification(root: Controller, builder: CryptoSigner) -> None:
-    artifact = await create(root, spec(enveloped(builder, provenance())))
+    artifact = await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
     assert artifact.verdict.state == UNVERIFIABLE
 
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    better = await artifact_when(root, lambda a: a.verdict.state == VERIFIED)
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    better = await wait_for_artifact(root, lambda a: a.verdict.state == VERIFIED)
     assert not better.verdict_stale
 
     await verify_controller(root)
-    worse = await artifact_when(root, lambda a: a.verdict.state == UNVERIFIABLE)
+    worse = await wait_for_artifact(root, lambda a: a.verdict.state == UNVERIFIABLE)
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 
 async def test_changing_only_the_gate_preserves_verdicts(root: Controller, builder: CryptoSigner) -> None:
-    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     before = await verify_controller(root, entry)
-    artifact = await create(root, spec(enveloped(builder, provenance())))
+    artifact = await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
     after = await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     assert before.trust_digest == after.trust_digest
     assert before.etag != after.etag
-    assert (await get(root)).verdict == artifact.verdict
+    assert (await get_artifact(root)).verdict == artifact.verdict
 
 
 async def test_changed_artifact_is_reverified(root: Controller, builder: CryptoSigner) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    old = await create(root, spec(enveloped(builder, provenance())))
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    old = await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
     assert old.verdict.state == VERIFIED
     del old.spec.envelopes[:]
     request = artifact_pb2.UpdateArtifactRequest(artifact=old)
@@ -96,37 +96,39 @@ async def test_changed_artifact_is_reverified(root: Controller, builder: CryptoS
 
     assert new.verdict.state != VERIFIED
     assert new.spec == old.spec
-    code, info, _ = await refusal(root.stub.UpdateArtifact(request))
+    code, info, _ = await expect_rpc_error(root.stub.UpdateArtifact(request))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
 async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    old = await create(root, spec())
-    request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=enveloped(builder, provenance()), etag=old.etag)
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    old = await create_artifact(root, image_spec())
+    request = artifact_pb2.AttachEnvelopeRequest(
+        name=NAME, envelope=signed_envelope(builder, slsa_provenance()), etag=old.etag
+    )
     new = (await root.stub.AttachEnvelope(request)).artifact
     assert (old.verdict.state, new.verdict.state) == (artifact_pb2.VERIFICATION_STATE_UNSIGNED, VERIFIED)
-    code, _, _ = await refusal(root.stub.AttachEnvelope(request))
+    code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
     assert code is grpc.StatusCode.ABORTED
     request.etag = ""
-    code, _, _ = await refusal(root.stub.AttachEnvelope(request))
+    code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_missing_certificates_can_be_added_to_an_envelope(root: Controller, builder: CryptoSigner) -> None:
-    factory = Authority("factory-ca", now_ms=time.time_ns() // 1_000_000)
+    factory = FactoryCa("factory-ca", now_ms=time.time_ns() // 1_000_000)
     entry = artifact_pb2.TrustedSigner(
         name="factory-ca", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PROVENANCE]
     )
     await verify_controller(root, entry)
-    envelope = enveloped(builder, provenance())
-    forgotten = await create(root, spec(envelope))
+    envelope = signed_envelope(builder, slsa_provenance())
+    forgotten = await create_artifact(root, image_spec(envelope))
     finding = forgotten.verdict.findings[0]
     assert finding.reason == "SIGNER_UNKNOWN"
     assert "attach the envelope again with the certificate chain" in finding.message
 
     leaf = factory.issue("builder", public_key(builder), until_ms=factory.now_ms + DAY_MS)
-    envelope.certificates.extend(der(leaf))
+    envelope.certificates.extend(der_chain(leaf))
     request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=envelope)
     added = (await root.stub.AttachEnvelope(request)).artifact
 
@@ -134,15 +136,15 @@ async def test_missing_certificates_can_be_added_to_an_envelope(root: Controller
     for certificates in (list(envelope.certificates), list[bytes]()):
         again = artifact_pb2.SignedEnvelope(document=envelope.document, certificates=certificates)
         request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=again)
-        code, _, _ = await refusal(root.stub.AttachEnvelope(request))
+        code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
         assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_verification_error_in_one_artifact_does_not_affect_others(
     root: Controller, builder: CryptoSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    odd = spec(enveloped(builder, provenance()))
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    odd = image_spec(signed_envelope(builder, slsa_provenance()))
     odd.component = "odd"
     looked = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -154,23 +156,25 @@ async def test_verification_error_in_one_artifact_does_not_affect_others(
         return verify_artifact(result, *rest)
 
     monkeypatch.setattr("controller.features.supply.verifier.verify_artifact", faulty)
-    assert not (await create(root, odd, "odd")).HasField("verdict")
+    assert not (await create_artifact(root, odd, "odd")).HasField("verdict")
     looked.clear()
     async with asyncio.timeout(DEADLINE_S):
         await looked.wait()
-    assert (await create(root, spec(enveloped(builder, provenance())))).verdict.state == VERIFIED
+    assert (
+        await create_artifact(root, image_spec(signed_envelope(builder, slsa_provenance())))
+    ).verdict.state == VERIFIED
 
 
 async def test_uploaded_sbom_counts_towards_the_verdict(root: Controller, builder: CryptoSigner) -> None:
-    data = bom(200)
-    uploaded = await root.stub.UploadSbom(pieces(data))
+    data = cyclonedx_sbom(200)
+    uploaded = await root.stub.UploadSbom(upload_requests(data))
     assert (uploaded.component_count, uploaded.spec_version) == (200, "1.6")
     await verify_controller(
-        root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE), requirements=[artifact_pb2.REQUIREMENT_SBOM]
+        root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE), requirements=[artifact_pb2.REQUIREMENT_SBOM]
     )
-    about_both = provenance(DIGEST, hashlib.sha256(data).hexdigest())
+    about_both = slsa_provenance(DIGEST, hashlib.sha256(data).hexdigest())
 
-    artifact = await create(root, spec(enveloped(builder, about_both), sbom=uploaded.sbom))
+    artifact = await create_artifact(root, image_spec(signed_envelope(builder, about_both), sbom=uploaded.sbom))
 
     assert artifact.verdict.state == VERIFIED
     assert artifact_pb2.REQUIREMENT_SBOM in artifact.verdict.fulfilled
@@ -181,13 +185,13 @@ async def test_uploaded_sbom_counts_towards_the_verdict(root: Controller, builde
     [
         (b"", "DOCUMENT_NO_JSON"),
         (b"{" * 100_000, "DOCUMENT_TOO_DEEP"),
-        (bom().replace(b"CycloneDX", b"Cyclone", 1), "SBOM_FORMAT_UNKNOWN"),
-        (bom()[:-1] + b', "version": 1, "version": 2}', "DOCUMENT_AMBIGUOUS"),
-        (bom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
+        (cyclonedx_sbom().replace(b"CycloneDX", b"Cyclone", 1), "SBOM_FORMAT_UNKNOWN"),
+        (cyclonedx_sbom()[:-1] + b', "version": 1, "version": 2}', "DOCUMENT_AMBIGUOUS"),
+        (cyclonedx_sbom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
     ],
 )
 async def test_invalid_sbom_is_rejected_and_not_stored(root: Controller, data: bytes, reason: str) -> None:
-    code, info, _ = await refusal(root.stub.UploadSbom(pieces(data, 100_000)))
+    code, info, _ = await expect_rpc_error(root.stub.UploadSbom(upload_requests(data, 100_000)))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
@@ -196,10 +200,10 @@ async def test_invalid_sbom_is_rejected_and_not_stored(root: Controller, data: b
 
 async def test_upload_limits_are_enforced(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_artifacts, "MAX_SBOM_BYTES", 10_000)
-    _, _, message = await refusal(root.stub.UploadSbom(pieces(b"[" * 20_000)))
+    _, _, message = await expect_rpc_error(root.stub.UploadSbom(upload_requests(b"[" * 20_000)))
     assert "10000 bytes" in message
     big = artifact_pb2.UploadSbomRequest(data=b" " * 300_000)
-    _, _, message = await refusal(root.stub.UploadSbom(iter([big])))
+    _, _, message = await expect_rpc_error(root.stub.UploadSbom(iter([big])))
     assert "262144" in message
 
     monkeypatch.setattr(supply_artifacts, "UPLOAD_TIMEOUT_S", 0.1)
@@ -209,23 +213,23 @@ async def test_upload_limits_are_enforced(root: Controller, monkeypatch: pytest.
         yield artifact_pb2.UploadSbomRequest(data=b"[")
         await go_on.wait()
 
-    code, info, _ = await refusal(root.stub.UploadSbom(slowly()))
+    code, info, _ = await expect_rpc_error(root.stub.UploadSbom(slowly()))
     go_on.set()
     assert (code, info.reason) == (grpc.StatusCode.DEADLINE_EXCEEDED, "UPLOAD_TOO_SLOW")
     monkeypatch.setattr(supply_artifacts, "MAX_UPLOADS", 0)
-    code, _, _ = await refusal(root.stub.UploadSbom(pieces(bom())))
+    code, _, _ = await expect_rpc_error(root.stub.UploadSbom(upload_requests(cyclonedx_sbom())))
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_validate_only_returns_a_verdict_and_writes_nothing(root: Controller) -> None:
     before = root.replica.state.next_offset
-    artifact = await create(root, spec(), validate_only=True)
+    artifact = await create_artifact(root, image_spec(), validate_only=True)
     assert artifact.verdict.state == artifact_pb2.VERIFICATION_STATE_UNSIGNED
     assert root.replica.state.next_offset == before
 
 
 async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner) -> None:
-    good = spec()
+    good = image_spec()
 
     def changed(**fields: Any) -> artifact_pb2.ArtifactSpec:
         other = artifact_pb2.ArtifactSpec()
@@ -240,7 +244,7 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
         (changed(version=" " * 300), "spec.version"),
         (changed(purl="openssl"), "spec.purl"),
         (changed(envelopes=[envelope]), "spec.envelopes[0].document"),
-        (changed(envelopes=[enveloped(builder, provenance())] * 65), "spec.envelopes"),
+        (changed(envelopes=[signed_envelope(builder, slsa_provenance())] * 65), "spec.envelopes"),
         (changed(payload_signature=artifact_pb2.PayloadSignature()), "spec.payload_signature.signature"),
         (changed(sbom={"digest": good.digest}), "spec.sbom.size_bytes"),
         *(
@@ -256,10 +260,10 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
             )
         ),
     ):
-        code, info, _ = await refusal(create(root, declared))
+        code, info, _ = await expect_rpc_error(create_artifact(root, declared))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     for policy, field in (
-        (artifact_pb2.SupplyPolicySpec(signers=[trusted(builder)]), "spec.signers[0].uses"),
+        (artifact_pb2.SupplyPolicySpec(signers=[trusted_signer(builder)]), "spec.signers[0].uses"),
         (artifact_pb2.SupplyPolicySpec(signers=[artifact_pb2.TrustedSigner()]), "spec.signers[0].name"),
         (
             artifact_pb2.SupplyPolicySpec(
@@ -273,15 +277,15 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
         request = artifact_pb2.UpdateSupplyPolicyRequest(
             policy={"name": "domains/global/supply-policy", "spec": policy}
         )
-        code, info, _ = await refusal(root.stub.UpdateSupplyPolicy(request))
+        code, info, _ = await expect_rpc_error(root.stub.UpdateSupplyPolicy(request))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controller) -> None:
-    await create(root, spec())
-    other = spec()
+    await create_artifact(root, image_spec())
+    other = image_spec()
     other.version = "1.4.8"
-    await create(root, other, "rempart-1-4-8")
+    await create_artifact(root, other, "rempart-1-4-8")
     listed = await root.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest(page_size=1))
     assert [a.id for a in listed.artifacts] == ["rempart-1-4-7"]
     assert listed.next_page_token
@@ -297,13 +301,13 @@ async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controlle
     step = await asyncio.wait_for(stream.read(), DEADLINE_S)
     assert step.deleted == NAME
     stream.cancel()
-    code, _, _ = await refusal(root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME)))
+    code, _, _ = await expect_rpc_error(root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME)))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_zone_can_verify_with_only_the_regions_summary(tmp_path: Any, builder: CryptoSigner) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True)
-    async with zone_served(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
+    async with serve_zone(tmp_path / "zone", autonomy, "edge-a1-control") as (zone, parent):
         verdict = artifact_pb2.ArtifactVerdict(
             state=VERIFIED,
             fulfilled=[artifact_pb2.REQUIREMENT_SIGNATURE],
@@ -311,9 +315,9 @@ async def test_zone_can_verify_with_only_the_regions_summary(tmp_path: Any, buil
             verifier=parent.name,
         )
         uri = "souverix:domains/global/supply-policy"
-        summary = sign_summary(spec(), verdict, uri, parent.signer)
+        summary = sign_summary(image_spec(), verdict, uri, parent.signer)
         request = artifact_pb2.CreateArtifactRequest(
-            domain="edge-a1", artifact_id="rempart", spec=spec(artifact_pb2.SignedEnvelope(document=summary))
+            domain="edge-a1", artifact_id="rempart", spec=image_spec(artifact_pb2.SignedEnvelope(document=summary))
         )
 
         artifact = (await zone.stub.CreateArtifact(request)).artifact
@@ -321,26 +325,26 @@ async def test_zone_can_verify_with_only_the_regions_summary(tmp_path: Any, buil
         assert artifact.verdict.state == VERIFIED
         assert artifact.verdict.findings[0].signer == parent.name
 
-        believed = artifact_pb2.SupplyPolicySpec(signers=[trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)])
+        believed = artifact_pb2.SupplyPolicySpec(signers=[trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)])
         parent.submit(lambda p: p.write("global", "domains/global", SUPPLY_POLICY, believed, principal="user:test"))
-        await hand_over(parent, zone)
+        await replicate_log(parent, zone)
         name = artifact_pb2.VerifyArtifactRequest(name=artifact.name)
         later = (await zone.stub.VerifyArtifact(name)).verdict
         assert later.findings[0].reason == "SUMMARY_OUTDATED"
 
 
 async def test_a_large_envelope_is_attached_as_a_blob(root: Controller, builder: CryptoSigner) -> None:
-    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    await create(root, spec())
-    document = enveloped(builder, provenance() + b" " * 150_000).document
+    await verify_controller(root, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await create_artifact(root, image_spec())
+    document = signed_envelope(builder, slsa_provenance() + b" " * 150_000).document
 
     def upload(data: bytes) -> Any:
         return root.stub.UploadEnvelope(iter([artifact_pb2.UploadEnvelopeRequest(data=data)]))
 
-    assert "invalid envelope" in (await refusal(upload(bom())))[2]
+    assert "invalid envelope" in (await expect_rpc_error(upload(cyclonedx_sbom())))[2]
     envelope = artifact_pb2.SignedEnvelope(blob=(await upload(document)).blob)
     request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=envelope)
     assert (await root.stub.AttachEnvelope(request)).artifact.verdict.state == VERIFIED
-    assert (await refusal(root.stub.AttachEnvelope(request)))[0] == grpc.StatusCode.ALREADY_EXISTS
+    assert (await expect_rpc_error(root.stub.AttachEnvelope(request)))[0] == grpc.StatusCode.ALREADY_EXISTS
     request.envelope.blob.size_bytes = 2**40
-    assert "envelope.blob.size_bytes" in (await refusal(root.stub.AttachEnvelope(request)))[2]
+    assert "envelope.blob.size_bytes" in (await expect_rpc_error(root.stub.AttachEnvelope(request)))[2]

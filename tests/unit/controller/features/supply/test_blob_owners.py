@@ -17,31 +17,31 @@ from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
-from tests.unit.controller.features.supply.supplied import bom
+from tests.unit.controller.features.supply.supplied import cyclonedx_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
 from tests.unit.controller.rpc.neighbours import (
     ADMIN,
     ALICE,
     OURS,
     THEIRS,
     bind_alice,
-    neighbours,
-    record,
-    start_enforcing,
+    serve_sibling_domains,
+    start_with_rbac,
+    write_record,
 )
-from tests.unit.controller.single_controllers import refusal
-from tests.unit.controller.sync.blob_steps import acknowledged, observe
+from tests.unit.controller.single_controllers import expect_rpc_error
+from tests.unit.controller.sync.blob_steps import acknowledged_sequence, write_inventory
 from tools.lab.waiting import DEADLINE_S, until
 
-DOCUMENT = bom()
+DOCUMENT = cyclonedx_sbom()
 DIGEST = sha256_digest(DOCUMENT)
 
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The foreign node has reported the document."""
-    async with neighbours(tmp_path) as place:
+    async with serve_sibling_domains(tmp_path) as place:
         await place.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         await name_document(place, THEIRS, "foreign")
         yield place
@@ -50,7 +50,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
 async def name_document(place: Controller, domain: str, node: str) -> None:
     blob = observation_pb2.BlobRef(name="sbom", digest=DIGEST, size_bytes=len(DOCUMENT))
     inventory = observation_pb2.Inventory(blobs=[blob])
-    await record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
+    await write_record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
 
 
 async def download(place: Controller, caller: Any, digest: str = DIGEST) -> bytes:
@@ -78,15 +78,15 @@ async def exposure_once_read(place: Controller, domain: str, field: str) -> None
 async def test_another_domains_blob_appears_not_to_exist(top: Controller) -> None:
     assert await download(top, ADMIN) == DOCUMENT
     other = sha256_digest(b"nobody has this")
-    code, _, text = await refusal(download(top, ALICE))
+    code, _, text = await expect_rpc_error(download(top, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
-    assert text.replace(DIGEST, other) == (await refusal(download(top, ALICE, other)))[2]
+    assert text.replace(DIGEST, other) == (await expect_rpc_error(download(top, ALICE, other)))[2]
 
 
 async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(top: Controller) -> None:
     await exposure_once_read(top, THEIRS, "affected")
     await name_document(top, OURS, "own")
-    code, _, _ = await refusal(download(top, ALICE))
+    code, _, _ = await expect_rpc_error(download(top, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
     await exposure_once_read(top, OURS, "unknown_not_read")
 
@@ -111,7 +111,7 @@ async def test_artifact_cannot_be_verified_with_another_domains_sbom(top: Contro
 
     sbom = await upload(top, ADMIN, THEIRS)
     assert "SBOM_NOT_STORED" in await findings("named")
-    code, _, _ = await refusal(download(top, ALICE))
+    code, _, _ = await expect_rpc_error(download(top, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
 
     await upload(top, ALICE, OURS)
@@ -121,25 +121,25 @@ async def test_artifact_cannot_be_verified_with_another_domains_sbom(top: Contro
 
 @pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
 async def test_operator_cannot_upload_for_other_domains(top: Controller, domain: str) -> None:
-    document = bom(4)
-    code, _, _ = await refusal(upload(top, ALICE, domain, document))
+    document = cyclonedx_sbom(4)
+    code, _, _ = await expect_rpc_error(upload(top, ALICE, domain, document))
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert await top.host.blobs.missing([sha256_digest(document)])
 
 
 async def test_operator_cannot_upload_to_an_upstream_controller(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add(OURS, "global")
-        await start_enforcing(tree)
+        await start_with_rbac(tree)
         await until(zone.session_up, "the session")
         await bind_alice(top)
-        code, _, _ = await refusal(upload(top, ALICE, OURS))
+        code, _, _ = await expect_rpc_error(upload(top, ALICE, OURS))
         assert code is grpc.StatusCode.PERMISSION_DENIED
         await upload(zone, ALICE, OURS)
 
 
 async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         tree.add(OURS, "global")
         tree.add(THEIRS, "global")
@@ -148,7 +148,7 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
         await until(lambda: OURS in known and THEIRS in known, "the domains")
         await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         for domain, gets in ((OURS, False), (THEIRS, True)):
-            child = PlayedChild(top, f"{domain}-control", domain)
+            child = ScriptedChild(top, f"{domain}-control", domain)
             await child.begin()
             for claimed in (THEIRS, OURS, "global", ""):
                 await child.send(want_chunks={"domain": claimed, "digests": [DIGEST]})
@@ -158,13 +158,13 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
 
 
 async def test_referencing_another_domains_chunk_grants_no_ownership_at_any_level(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         ours, theirs = tree.add(OURS, "region"), tree.add(THEIRS, "region")
         await tree.start()
         for zone, is_stored in ((theirs, True), (ours, False)):
-            stream = await observe(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
-            await until(partial(acknowledged, region, stream), "the acknowledgement at the top")
+            stream = await write_inventory(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
+            await until(partial(acknowledged_sequence, region, stream), "the acknowledgement at the top")
         for place in (region, top):
             blobs = place.host.blobs
             assert await blobs.get_owned(ContentClaim(THEIRS, DIGEST)) == DOCUMENT

@@ -14,21 +14,21 @@ from controller.fleet.supply.installed import InstalledComponent, verify_compone
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
 from tests.support.builders.images import Blobs
-from tests.unit.controller.features.supply.signers import enveloped, statement, trusted
+from tests.unit.controller.features.supply.signers import in_toto_statement, signed_envelope, trusted_signer
 from tests.unit.controller.features.supply.supplied import (
     UNVERIFIABLE,
     VERIFIED,
-    artifact_when,
-    create,
+    create_artifact,
     verify_controller,
+    wait_for_artifact,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN
 from tools.lab.waiting import until
 
 BUILDER = CryptoSigner.generate_ed25519()
-SIGNER = trusted(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
+SIGNER = trusted_signer(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
 BLOBS = Blobs()
 SIGNED, OTHER = (
     BLOBS.index(*(BLOBS.manifest(each, layer) for each in ("amd64", "arm64"))) for layer in (b"signed", b"other")
@@ -47,14 +47,14 @@ def content(digest: str, architecture: str) -> release_pb2.PlatformContent:
     )
 
 
-def signed(*contents: release_pb2.PlatformContent) -> artifact_pb2.ArtifactSpec:
+def signed_image(*contents: release_pb2.PlatformContent) -> artifact_pb2.ArtifactSpec:
     return artifact_pb2.ArtifactSpec(
         kind="ARTIFACT_KIND_CONTAINER_IMAGE",
         component="web",
         version="2.0",
         digest=SIGNED,
         platforms=contents,
-        envelopes=[enveloped(BUILDER, statement(COSIGN_TYPE, {}, SIGNED.partition(":")[2]))],
+        envelopes=[signed_envelope(BUILDER, in_toto_statement(COSIGN_TYPE, {}, SIGNED.partition(":")[2]))],
     )
 
 
@@ -74,8 +74,8 @@ async def test_wrong_manifest_image_id_platform_or_layer_fails_verification(root
     false_platform.platform.architecture = "riscv64"
     del no_layer.payloads[-1]
     for false in (other, false_id, false_platform, no_layer):
-        declared = signed(content(SIGNED, "arm64"), false)
-        verdict = (await create(root, declared, validate_only=True)).verdict
+        declared = signed_image(content(SIGNED, "arm64"), false)
+        verdict = (await create_artifact(root, declared, validate_only=True)).verdict
         assert verdict.state == artifact_pb2.VERIFICATION_STATE_FAILED
         finding = verdict.findings[-1]
         assert (finding.evidence, finding.reason) == ("platforms[1]", "IMAGE_MISMATCH")
@@ -86,10 +86,10 @@ async def test_image_is_verified_once_its_documents_are_available(
 ) -> None:
     monkeypatch.setattr(verifier, "MAX_RECHECK_INTERVAL_S", 0.05)
     await verify_controller(root, SIGNER)
-    verdict = (await create(root, signed(content(SIGNED, "amd64")))).verdict
+    verdict = (await create_artifact(root, signed_image(content(SIGNED, "amd64")))).verdict
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "IMAGE_NOT_STORED")
     await upload(root)
-    await artifact_when(root, lambda artifact: artifact.verdict.state == VERIFIED)
+    await wait_for_artifact(root, lambda artifact: artifact.verdict.state == VERIFIED)
 
 
 @pytest.mark.parametrize(("digest", "verdict"), [(SIGNED, "VERIFIED"), (OTHER, "UNVERIFIED")])
@@ -98,15 +98,15 @@ async def test_platform_listed_only_in_a_second_artifact_uses_that_artifacts_ver
 ) -> None:
     await verify_controller(root, SIGNER)
     await upload(root)
-    await create(root, signed(content(SIGNED, "amd64")), "a")
-    await create(root, signed(arm64 := content(digest, "arm64")), "b")
+    await create_artifact(root, signed_image(content(SIGNED, "amd64")), "a")
+    await create_artifact(root, signed_image(arm64 := content(digest, "arm64")), "b")
     installed = InstalledComponent("web", "2.0", arm64.image_id)
     found, _ = verify_component(AdmissionPolicy(root.state, 0), "global", installed)
     assert supply_chain_pb2.ComponentVerdict.Name(found) == f"COMPONENT_VERDICT_{verdict}"
 
 
 async def test_zone_reads_documents_uploaded_upstream(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
         await until(lambda: len(top.state.authority.records) == 2, "the domains")
@@ -117,7 +117,7 @@ async def test_zone_reads_documents_uploaded_upstream(tmp_path: Path) -> None:
         )
         await zone.stub.UpdateSupplyPolicy(policy, **ADMIN)
         request = artifact_pb2.CreateArtifactRequest(
-            domain="zone", artifact_id="web", spec=signed(content(SIGNED, "amd64"))
+            domain="zone", artifact_id="web", spec=signed_image(content(SIGNED, "amd64"))
         )
         reply = await top.stub.CreateArtifact(request, **ADMIN)
         assert reply.artifact.verdict.state == VERIFIED

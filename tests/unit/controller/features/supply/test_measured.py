@@ -16,9 +16,9 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.client.software import build_software_rows
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2
-from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start, step_state
-from tests.unit.controller.features.supply.signers import enveloped, provenance, spec, trusted
-from tests.unit.controller.features.supply.supplied import create, verify_controller
+from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start_rollout, step_state
+from tests.unit.controller.features.supply.signers import image_spec, signed_envelope, slsa_provenance, trusted_signer
+from tests.unit.controller.features.supply.supplied import create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
@@ -43,7 +43,7 @@ async def release(root: Controller, component: str, kind: Any = supply_chain_pb2
         kind=kind, component=component, version="2.0", digest=sha256_digest(component.encode())
     )
     declared.payload_signature.signature = KEY.sign(component.encode(), ec.ECDSA(hashes.SHA256()))
-    await create(root, declared, component)
+    await create_artifact(root, declared, component)
 
 
 def intact(component: str, **changes: Any) -> node_pb2.ComponentState:
@@ -141,10 +141,10 @@ async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
 async def test_twin_shows_system_containers_firmware_and_only_genuine_provenance(
     root: Controller, builder: CryptoSigner
 ) -> None:
-    await verify_controller(root, FACTORY, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, FACTORY, trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     await create_node(root)
-    image = spec(enveloped(builder, provenance()))
-    await create(root, image)
+    image = image_spec(signed_envelope(builder, slsa_provenance()))
+    await create_artifact(root, image)
     await release(root, "app", supply_chain_pb2.ARTIFACT_KIND_OS_IMAGE)
     await release(root, "modem", supply_chain_pb2.ARTIFACT_KIND_FIRMWARE)
     container = intact(image.component, version=image.version, digest=image.digest)
@@ -173,7 +173,7 @@ async def test_rollout_does_not_succeed_with_different_content(root: Controller)
     await release(root, "app")
     await add_nodes(root, "n1")
     await report(root, intact("app", digest=OTHER))
-    await start(root, target=V2)
+    await start_rollout(root, target=V2)
     await until(lambda: step_state(root, "n1") is not None)
     await root.clock.advance(seconds=30)
     assert step_state(root, "n1") is StepPhase.UPDATING

@@ -20,14 +20,14 @@ from souverix.v1 import artifact_pb2
 from tests.unit.controller.features.supply.signers import (
     NOW_MS,
     PAYLOAD,
-    Authority,
-    bundled,
-    der,
-    enveloped,
-    provenance,
+    FactoryCa,
+    der_chain,
+    image_spec,
     public_key,
-    spec,
-    trusted,
+    signed_envelope,
+    sigstore_bundle,
+    slsa_provenance,
+    trusted_signer,
 )
 
 ROUNDS = 400
@@ -35,7 +35,7 @@ PIECES = (b"{", b"[", b'"', b"\\", b"\x00", b"\xff", b"null", b"1e999", b"-", b"
 VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 
 
-def mutated(data: bytes, chance: random.Random) -> bytes:
+def mutate(data: bytes, chance: random.Random) -> bytes:
     """The bytes with one to three faults."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, 3)):
@@ -64,7 +64,7 @@ def test_mutated_sboms_are_parsed_or_rejected(seed: int) -> None:
     refused = 0
     for _ in range(ROUNDS):
         try:
-            read_sbom(mutated(good, chance))
+            read_sbom(mutate(good, chance))
         except BadDocument:
             refused += 1
     assert refused > ROUNDS // 2
@@ -74,17 +74,17 @@ def test_mutated_sboms_are_parsed_or_rejected(seed: int) -> None:
 def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
     chance = random.Random(3)
     signer = CryptoSigner.generate_ed25519()
-    believed = (read_signer(trusted(signer, artifact_pb2.SIGNER_USE_PROVENANCE)),)
+    believed = (read_signer(trusted_signer(signer, artifact_pb2.SIGNER_USE_PROVENANCE)),)
     trust = SupplyTrust("zone", believed, BASE_REQUIREMENTS, 0, "sha256:t")
-    good = enveloped(signer, provenance())
+    good = signed_envelope(signer, slsa_provenance())
     if is_bundle:
-        leaf = Authority().issue("builder", public_key(signer))
-        good = bundled(good, certificate={"rawBytes": base64.b64encode(der(leaf)[0]).decode()})
+        leaf = FactoryCa().issue("builder", public_key(signer))
+        good = sigstore_bundle(good, certificate={"rawBytes": base64.b64encode(der_chain(leaf)[0]).decode()})
     meaning = read_envelope(good.document)
-    assert verify_artifact(spec(good), trust, None, NOW_MS).state == VERIFIED
+    assert verify_artifact(image_spec(good), trust, None, NOW_MS).state == VERIFIED
     for _ in range(ROUNDS):
-        document = mutated(good.document, chance)
-        found = verify_artifact(spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS)
+        document = mutate(good.document, chance)
+        found = verify_artifact(image_spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS)
         if found.state == VERIFIED:
             same = read_envelope(document)
             assert (same.payload_type, same.payload) == (meaning.payload_type, meaning.payload)
@@ -92,9 +92,9 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
 
 def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     chance = random.Random(4)
-    factory = Authority()
+    factory = FactoryCa()
     key = ec.generate_private_key(ec.SECP256R1())
-    chain = der(factory.issue("line", key.public_key()))
+    chain = der_chain(factory.issue("line", key.public_key()))
     signature = key.sign(PAYLOAD, ec.ECDSA(hashes.SHA256()))
     entry = artifact_pb2.TrustedSigner(
         name="factory", root_certificate_pem=factory.pem, uses=[artifact_pb2.SIGNER_USE_PAYLOAD]
@@ -103,9 +103,9 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     for number in range(ROUNDS):
         of_chain = number % 2 == 0
         evidence = artifact_pb2.PayloadSignature(
-            signature=signature if of_chain else mutated(signature, chance),
-            certificates=[mutated(chain[0], chance)] if of_chain else chain,
+            signature=signature if of_chain else mutate(signature, chance),
+            certificates=[mutate(chain[0], chance)] if of_chain else chain,
         )
-        found = verify_artifact(spec(payload_signature=evidence), trust, None, NOW_MS)
+        found = verify_artifact(image_spec(payload_signature=evidence), trust, None, NOW_MS)
         unchanged = evidence.signature == signature and list(evidence.certificates) == chain
         assert unchanged or found.state != VERIFIED

@@ -17,8 +17,16 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, bind_alice, neighbours, start_enforcing
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.rpc.neighbours import (
+    ADMIN,
+    ALICE,
+    OURS,
+    THEIRS,
+    bind_alice,
+    serve_sibling_domains,
+    start_with_rbac,
+)
 from tools.lab.waiting import until
 
 CONTENT = b"the content of an artifact"
@@ -27,7 +35,7 @@ DIGEST = sha256_digest(CONTENT)
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with neighbours(tmp_path) as place:
+    async with serve_sibling_domains(tmp_path) as place:
         yield place
 
 
@@ -84,7 +92,7 @@ async def test_upstream_artifact_grants_access_while_it_exists(top: Controller) 
 
 
 async def test_region_forwards_a_payload_only_to_its_owners(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
             tree.add(domain, "region")
@@ -116,11 +124,11 @@ async def desire(place: Controller, caller: Any, domain: str) -> None:
 
 
 async def test_bundle_omits_payloads_that_its_recipient_only_references(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         for domain in (OURS, THEIRS):
             tree.add(domain, "global", master=top.name)
-        await start_enforcing(tree)
+        await start_with_rbac(tree)
         await bind_alice(top)
         await upload(top, THEIRS)
         for domain, caller in ((OURS, ALICE), (THEIRS, ADMIN)):
@@ -131,7 +139,7 @@ async def test_bundle_omits_payloads_that_its_recipient_only_references(tmp_path
 
 
 async def test_bundle_includes_payload_owners(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
             tree.add(domain, "region", master=top.name)

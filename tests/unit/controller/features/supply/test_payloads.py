@@ -19,7 +19,7 @@ from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
 from tools.lab.waiting import DEADLINE_S
 
 CONTENT = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
@@ -34,7 +34,7 @@ async def pieces(
         yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
 
-async def look(root: Controller) -> payload_pb2.Payload:
+async def get_payload(root: Controller) -> payload_pb2.Payload:
     reply = await root.stub.GetPayload(payload_pb2.GetPayloadRequest(digest=DIGEST))
     payload: payload_pb2.Payload = reply.payload
     return payload
@@ -46,12 +46,12 @@ async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> b
 
 
 async def test_interrupted_upload_resumes(root: Controller) -> None:
-    code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
+    code, info, text = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
-    stored_bytes = (await look(root)).stored_bytes
+    stored_bytes = (await get_payload(root)).stored_bytes
     assert stored_bytes == CHUNK_BYTES
 
-    code, info, text = await refusal(root.stub.UploadPayload(pieces()))
+    code, info, text = await expect_rpc_error(root.stub.UploadPayload(pieces()))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
     assert f"resume at offset {stored_bytes}" in text
 
@@ -63,28 +63,28 @@ async def test_interrupted_upload_resumes(root: Controller) -> None:
 
 
 async def test_upload_with_mismatched_content_is_rejected_and_discarded(root: Controller) -> None:
-    code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[::-1])))
+    code, info, _ = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[::-1])))
     assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
-    state = await look(root)
+    state = await get_payload(root)
     assert state.stored_bytes == 0
     assert "does not match digest" in state.reason
 
 
 async def test_missing_payload_returns_not_found(root: Controller) -> None:
-    code, info, text = await refusal(download(root))
+    code, info, text = await expect_rpc_error(download(root))
     assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
     assert "has not been uploaded" in text
     request = payload_pb2.DeletePayloadRequest(digest=DIGEST)
-    code, _, _ = await refusal(root.stub.DeletePayload(request))
+    code, _, _ = await expect_rpc_error(root.stub.DeletePayload(request))
     assert code is grpc.StatusCode.NOT_FOUND
-    code, _, _ = await refusal(download(root, digest="sha256:../../etc/passwd"))
+    code, _, _ = await expect_rpc_error(download(root, digest="sha256:../../etc/passwd"))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_deleted_payload_is_gone(root: Controller) -> None:
     await root.stub.UploadPayload(pieces())
     await root.stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=DIGEST))
-    assert (await look(root)).state == payload_pb2.PAYLOAD_STATE_ABSENT
+    assert (await get_payload(root)).state == payload_pb2.PAYLOAD_STATE_ABSENT
 
 
 @pytest.mark.parametrize(
@@ -98,12 +98,12 @@ async def test_a_deleted_payload_is_gone(root: Controller) -> None:
 async def test_machines_may_read_and_operators_may_upload(
     tmp_path: Path, principal: str, read: grpc.StatusCode, uploaded: grpc.StatusCode
 ) -> None:
-    async with root_served(tmp_path, access=AccessSection("enforce", ("user:admin",))) as root:
+    async with serve_root(tmp_path, access=AccessSection("enforce", ("user:admin",))) as root:
         metadata = (("souverix-principal", principal),)
         request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
-        code, _, _ = await refusal(root.stub.DownloadPayload(request, metadata=metadata).read())
+        code, _, _ = await expect_rpc_error(root.stub.DownloadPayload(request, metadata=metadata).read())
         assert code is read
-        code, _, _ = await refusal(root.stub.UploadPayload(pieces(offset=1), metadata=metadata))
+        code, _, _ = await expect_rpc_error(root.stub.UploadPayload(pieces(offset=1), metadata=metadata))
         assert code is uploaded
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from controller.fleet.supply.pin_successions import collect_pin_successions
 from souverix.v1 import artifact_pb2
-from tests.support.builders.signers import Signer, pins, succession
-from tests.unit.controller.features.supply.signers import spec
-from tests.unit.controller.features.supply.supplied import VERIFIED, create, verify_controller
+from tests.support.builders.signers import Signer, pins_text, succession
+from tests.unit.controller.features.supply.signers import image_spec
+from tests.unit.controller.features.supply.supplied import VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 
 OWNER = Signer("owner")
@@ -17,7 +17,7 @@ OWNER = Signer("owner")
 
 async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly(root: Controller) -> None:
     before = await verify_controller(root)
-    document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
+    document = succession(pins_text(OWNER.pinned("app"), generation=2), [OWNER])
     published = await verify_controller(root, pin_successions=[document])
     assert published.trust_digest == before.trust_digest
     with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is invalid"):
@@ -34,8 +34,8 @@ async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly
 async def test_a_statement_about_another_version_fails_the_artifact(root: Controller, is_other: bool) -> None:
     uses = [artifact_pb2.SIGNER_USE_PAYLOAD]
     await verify_controller(root, artifact_pb2.TrustedSigner(name="owner", public_key_pem=OWNER.public_pem, uses=uses))
-    declared = spec()
+    declared = image_spec()
     version = "0.1" if is_other else declared.version
     declared.envelopes.add(document=OWNER.statement(declared.digest, version, 1, declared.component))
     expected = artifact_pb2.VERIFICATION_STATE_FAILED if is_other else VERIFIED
-    assert (await create(root, declared)).verdict.state == expected
+    assert (await create_artifact(root, declared)).verdict.state == expected

@@ -30,8 +30,8 @@ from souverix.v1 import (
 )
 from tests.support.builders.components import app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
@@ -42,7 +42,7 @@ V2 = node_pb2.DesiredState(components=app("2.0"))
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zones "za" and "zb" have a node each, with their name, that runs the component "app"."""
-    async with root_served(tmp_path) as served:
+    async with serve_root(tmp_path) as served:
         for zone in ("za", "zb"):
             await served.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"}))
             await add_node(served, zone, zone)
@@ -109,7 +109,7 @@ async def machine(at: Controller, node: str, architecture: str, domain: str = "z
     await at.write(Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(architecture=architecture))
 
 
-def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedComponent:
+def resolve_app(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedComponent:
     return DesiredStates(at.state).resolve_spec(domain or node, node).components["app"]
 
 
@@ -131,7 +131,7 @@ async def attention_for(at: Controller, *artifacts: str) -> None:
 
 
 async def why(call: Any) -> str:
-    return (await refusal(call))[2]
+    return (await expect_rpc_error(call))[2]
 
 
 async def test_no_write_can_change_the_content_of_a_version(top: Controller) -> None:
@@ -152,32 +152,32 @@ async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismat
     for zone, digest in (("za", A), ("zb", B)):
         await create(top, f"{zone}/app", release(digest))
         await policy(top, zone)
-    assert (sent(top, "za").payload_digest, sent(top, "zb").payload_digest) == (A, B)
+    assert (resolve_app(top, "za").payload_digest, resolve_app(top, "zb").payload_digest) == (A, B)
 
     await create(top, "global/app", release(B))
-    assert (sent(top, "za").payload_digest, sent(top, "zb").payload_digest) == ("", B)
-    assert "domains/za/artifacts/app" in await held_back(top, "za") == sent(top, "za").release.rejection
+    assert (resolve_app(top, "za").payload_digest, resolve_app(top, "zb").payload_digest) == ("", B)
+    assert "domains/za/artifacts/app" in await held_back(top, "za") == resolve_app(top, "za").release.rejection
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [each.domain for each in listed if each.held_back] == ["za"]
 
     await attention_for(top, "za/artifacts/app")
 
     await delete(top, "za/app", force=True)
-    assert (sent(top, "za").payload_digest, await held_back(top, "za")) == (B, "")
+    assert (resolve_app(top, "za").payload_digest, await held_back(top, "za")) == (B, "")
     await attention_for(top)
 
 
 async def test_upstream_declaration_never_resolves_to_zone_content(top: Controller) -> None:
     await create(top, "za/app", release(A))
     await policy(top, "global")
-    assert (sent(top, "za").target_version, sent(top, "za").payload_digest) == ("2.0", "")
+    assert (resolve_app(top, "za").target_version, resolve_app(top, "za").payload_digest) == ("2.0", "")
     await create(top, "global/app", release(B))
-    assert sent(top, "za").payload_digest == B
+    assert resolve_app(top, "za").payload_digest == B
 
 
 @pytest.mark.parametrize("other_id", ["app", "a"])
 async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_path: Path, other_id: str) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
         root = await federation.start_root()
         zone = await federation.start_below(root, "za-control", "za")
@@ -194,7 +194,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
         await root.receive_from(zone)
-        assert all(B in sent(each, "za").release.rejection for each in (root, zone))
+        assert all(B in resolve_app(each, "za").release.rejection for each in (root, zone))
 
         if other_id == "app":
             conflicts = zone.state.conflicts
@@ -207,7 +207,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
         else:
             await delete(zone, f"za/{other_id}", force=True)
         await root.receive_from(zone)
-        assert [sent(each, "za").payload_digest for each in (root, zone)] == [A, A]
+        assert [resolve_app(each, "za").payload_digest for each in (root, zone)] == [A, A]
 
 
 async def test_first_reported_model_is_used_unless_one_is_registered(top: Controller) -> None:
@@ -218,7 +218,7 @@ async def test_first_reported_model_is_used_unless_one_is_registered(top: Contro
         await add_node(top, "za", node, registered)
         await machine(top, node, "aarch64")
         await top.write(Key("za", f"nodes/{node}", INVENTORY), inventory)
-        assert sent(top, node, "za").payload_digest == digest
+        assert resolve_app(top, node, "za").payload_digest == digest
 
 
 async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(top: Controller) -> None:
@@ -234,7 +234,7 @@ async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(to
         assert spec is not None
         spec.hardware.serial = serial
         await top.write(Key("za", "nodes/gw", NODE_SPEC), spec)
-        assert sent(top, "gw", "za").payload_digest == digest, serial
+        assert resolve_app(top, "gw", "za").payload_digest == digest, serial
 
 
 async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controller) -> None:
@@ -250,9 +250,9 @@ async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controlle
     ):
         await add_node(top, "za", node, model)
         await machine(top, node, architecture)
-        assert sent(top, node, "za").payload_digest == digest
+        assert resolve_app(top, node, "za").payload_digest == digest
     assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(top, "odd")
-    assert sha256_digest(sent(top, "pi", "za").release.platform_list.encode()) == spec.digest
+    assert sha256_digest(resolve_app(top, "pi", "za").release.platform_list.encode()) == spec.digest
     found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
     assert found is not None
     assert (found.artifact, found.installed_digest) == (name_of("global/app"), C)
@@ -280,7 +280,7 @@ async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> 
     await write_unchecked(top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}]))
     await write_unchecked(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
     await policy(top, "global")
-    assert sent(top, "za").release.signatures == [b"1", b"22"]
+    assert resolve_app(top, "za").release.signatures == [b"1", b"22"]
 
 
 async def test_deleting_declared_or_running_content_requires_force(top: Controller) -> None:

@@ -15,13 +15,13 @@ from controller.errors.exceptions import ServiceError
 from controller.features.tunnels.api import MAX_TUNNELS_PER_CALLER, TunnelService
 from souverix.v1 import node_pb2, tunnel_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         tree.add("zone", "global", master="global-control")
         await top.start()
@@ -30,8 +30,8 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
         yield top
 
 
-async def linked(top: Controller, **hello: Any) -> PlayedChild:
-    child = PlayedChild(top, "zone-control", "zone")
+async def connect_child(top: Controller, **hello: Any) -> ScriptedChild:
+    child = ScriptedChild(top, "zone-control", "zone")
     await child.begin(**hello)
     return child
 
@@ -43,21 +43,21 @@ async def open_tunnel(top: Controller) -> Any:
 
 
 async def test_error_identifies_a_child_that_syncs_periodically(top: Controller) -> None:
-    child = await linked(top, sync_interval_ms=60_000)
+    child = await connect_child(top, sync_interval_ms=60_000)
     with pytest.raises(grpc.aio.AioRpcError, match="no continuous link to zone-control"):
         await (await open_tunnel(top)).read()
     child.call.cancel()
 
 
 async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(top: Controller) -> None:
-    child = await linked(top)
+    child = await connect_child(top)
     call = await open_tunnel(top)
     assert not (await child.receive("tunnel")).role_checked
     call.cancel()
 
 
 async def test_only_the_requested_child_can_attach_and_only_once(top: Controller) -> None:
-    child = await linked(top)
+    child = await connect_child(top)
     call = await open_tunnel(top)
     asked = await child.receive("tunnel")
 
@@ -80,7 +80,7 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
 
 
 async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(top: Controller) -> None:
-    child, calls = await linked(top), []
+    child, calls = await connect_child(top), []
     for _ in range(MAX_TUNNELS_PER_CALLER):
         calls.append(await open_tunnel(top))
         await child.receive("tunnel")

@@ -42,11 +42,11 @@ def name_of(policy: str, owner: str = ROOT) -> str:
     return f"domains/{owner}/policies/{policy}"
 
 
-def spec(version: str = "", **configuration: Any) -> node_pb2.ComponentSpec:
+def component_spec(version: str = "", **configuration: Any) -> node_pb2.ComponentSpec:
     return node_pb2.ComponentSpec(target_version=version, configuration=configuration or None)
 
 
-class Site:
+class AssignmentHarness:
     """A root with the zones "a" and "b". Drift correction is off, and the default policy is "base"."""
 
     def __init__(self) -> None:
@@ -170,7 +170,7 @@ class Site:
 
     def delivered(self) -> dict[str, node_pb2.ComponentSpec]:
         parts = self.sent().components.items()
-        return {name: spec(e.target_version, **MessageToDict(e.document)) for name, e in parts}
+        return {name: component_spec(e.target_version, **MessageToDict(e.document)) for name, e in parts}
 
     # Steps.
 
@@ -206,12 +206,12 @@ class Site:
         return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
 
 
-V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))
+V1, V2, V3 = ({"sip": component_spec(version)} for version in ("1.0", "2.0", "3.0"))
 
 
-def running(components: dict[str, node_pb2.ComponentSpec] = V1) -> Site:
+def site_on_stable_revision(components: dict[str, node_pb2.ComponentSpec] = V1) -> AssignmentHarness:
     """Returns a site whose node runs the stable revision of "base"."""
-    site = Site()
+    site = AssignmentHarness()
     site.edit(components)
     site.promote()
     site.join()
@@ -219,9 +219,9 @@ def running(components: dict[str, node_pb2.ComponentSpec] = V1) -> Site:
     return site
 
 
-def updating() -> Site:
+def site_during_update() -> AssignmentHarness:
     """Returns a site whose node has just started a step from `V1` to `V2`."""
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2)
     assert site.step() is StartResult.TOOK_SLOT
     return site

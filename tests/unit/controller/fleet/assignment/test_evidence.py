@@ -53,7 +53,7 @@ def report(
     return state
 
 
-def seen(
+def observe_report(
     step: assignment_pb2.Step, report: node_pb2.ActualState, after_ms: int = 1000, *, is_live: bool = True
 ) -> StepObservation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
@@ -86,25 +86,25 @@ def seen(
 def test_only_the_measured_target_and_health_are_evidence(
     told: node_pb2.ActualState, expected: StepObservation | None
 ) -> None:
-    assert seen(step(), told) is expected
+    assert observe_report(step(), told) is expected
 
 
 def test_previously_degraded_node_may_stay_degraded() -> None:
-    assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
 
 
 def test_soak_starts_when_the_node_reports_the_target() -> None:
     soaking = step(StepPhase.SOAKING, since_ms=50_000)
-    assert seen(soaking, report(50_000), SOAK_MS) is None
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
+    assert observe_report(soaking, report(50_000), SOAK_MS) is None
+    assert observe_report(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
+    assert observe_report(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
 def test_connected_node_already_at_the_target_need_not_report_again() -> None:
-    assert seen(step(), report(-10), REACTION_MS - 1) is None
-    assert seen(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
-    assert seen(step(), report(-10), REACTION_MS, is_live=False) is None
-    assert seen(step(), report(-10, version="1.0"), REACTION_MS) is None
+    assert observe_report(step(), report(-10), REACTION_MS - 1) is None
+    assert observe_report(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(), report(-10), REACTION_MS, is_live=False) is None
+    assert observe_report(step(), report(-10, version="1.0"), REACTION_MS) is None
 
 
 def test_reconnected_node_gets_time_to_report() -> None:
@@ -115,28 +115,28 @@ def test_reconnected_node_gets_time_to_report() -> None:
 
 def test_earlier_failed_update_to_the_same_target_is_ignored() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    assert seen(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
 
 
 def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
-    away = seen(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
-    unchanged = seen(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
+    away = observe_report(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
+    unchanged = observe_report(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
     assert (away, unchanged) == (StepObservation.OVERDUE, StepObservation.OVERDUE)
 
 
 def test_update_is_matched_by_step_even_if_the_node_clock_jumps_back() -> None:
     told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     told.components[0].updates[0].attempt = step().id
-    assert seen(step(), told) is StepObservation.FELL_BACK
+    assert observe_report(step(), told) is StepObservation.FELL_BACK
     later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     later.components[0].updates[0].attempt = "another"
-    assert seen(step(), later) is None
+    assert observe_report(step(), later) is None
 
 
 def test_update_is_not_complete_while_the_agent_is_soaking_it() -> None:
     watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
-    assert seen(step(), watching) is StepObservation.TARGET_RUNNING
-    assert seen(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
+    assert observe_report(step(), watching) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
 
 
 def test_failed_component_fails_the_step_once_all_have_rolled_back() -> None:
@@ -144,11 +144,11 @@ def test_failed_component_fails_the_step_once_all_have_rolled_back() -> None:
     both.components.add(name="db", version="2.1")
     of_db = told.components.add(name="db").updates.add(version="2.1", attempt=both.id)
     of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
-    assert seen(both, told) is None
+    assert observe_report(both, told) is None
     of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
-    assert seen(both, told) is StepObservation.FELL_BACK
+    assert observe_report(both, told) is StepObservation.FELL_BACK
 
 
 def test_previously_failed_node_must_recover() -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
-    assert seen(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY
+    assert observe_report(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY

@@ -6,31 +6,37 @@ from controller.fleet.assignment.record import LAST_GENERATION, is_job_step_retr
 from controller.fleet.assignment.stepping import StartResult
 from controller.fleet.revisions import marks
 from federation.events.aspects import NODE_ASSIGNMENT
-from tests.unit.controller.fleet.assignment.assigned_node import V1, V2, Site, running, updating
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    V1,
+    V2,
+    AssignmentHarness,
+    site_during_update,
+    site_on_stable_revision,
+)
 
 LAST_COUNT = 2**32 - 1
 
 
-def get_rollout(site: Site) -> marks.RolloutId:
+def get_rollout(site: AssignmentHarness) -> marks.RolloutId:
     latest = site.history().latest
     assert latest is not None
     return latest.rollout
 
 
-def write_marks(site: Site, draft: marks.MarksDraft, *, exhausts: bool = False) -> None:
+def write_marks(site: AssignmentHarness, draft: marks.MarksDraft, *, exhausts: bool = False) -> None:
     key, body = draft
     if exhausts:
         body.resumes = body.retries = LAST_COUNT
     site.submit(lambda p: p.write(*key, body, principal="user:test"))
 
 
-def retry_locally(site: Site, *, exhausts: bool = False) -> None:
+def retry_locally(site: AssignmentHarness, *, exhausts: bool = False) -> None:
     draft = marks.draft_local_resume(site.root.state, get_rollout(site), site.domain, retry=True)
     write_marks(site, draft, exhausts=exhausts)
 
 
 def test_a_resume_wraps_the_counters() -> None:
-    site = updating()
+    site = site_during_update()
     state, rollout = site.root.state, get_rollout(site)
     write_marks(site, marks.draft_resume(state, rollout), exhausts=True)
     site.control("PAUSE")
@@ -42,7 +48,7 @@ def test_a_resume_wraps_the_counters() -> None:
 
 
 def test_a_local_retry_repeats_a_failed_step_when_its_counter_wraps() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2)
     retry_locally(site, exhausts=True)
     site.step()
@@ -57,7 +63,7 @@ def test_a_local_retry_repeats_a_failed_step_when_its_counter_wraps() -> None:
 
 
 def test_a_retried_step_has_a_new_id_in_the_last_generation() -> None:
-    site = running()
+    site = site_on_stable_revision()
     record = site.node.record
     record.generation = LAST_GENERATION
     site.write(NODE_ASSIGNMENT, record)

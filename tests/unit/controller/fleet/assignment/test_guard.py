@@ -10,12 +10,20 @@ from controller.fleet.assignment.stepping import StartResult
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
-from tests.unit.controller.fleet.assignment.assigned_node import DOWN, V1, V2, V3, Site, running, spec
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    DOWN,
+    V1,
+    V2,
+    V3,
+    AssignmentHarness,
+    component_spec,
+    site_on_stable_revision,
+)
 
 
-def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
+def site_with_drift_correction(components: dict[str, node_pb2.ComponentSpec]) -> AssignmentHarness:
     """Returns a site with drift correction, in which sip 2.0 has `irreversibleReason`."""
-    site = running(components)
+    site = site_on_stable_revision(components)
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     artifact = artifact_pb2.ArtifactSpec(
         component="sip", version="2.0", digest=f"sha256:{'0' * 64}", irreversible_reason="new schema"
@@ -28,19 +36,19 @@ def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
 @pytest.mark.parametrize("installed", ["2.0", "3.0"])
 @pytest.mark.parametrize("source", ["staged", "unstaged", "override"])
 def test_irreversible_release_is_never_downgraded_and_other_components_proceed(installed: str, source: str) -> None:
-    site = corrected({"sip": spec(installed), "db": spec("5.0")})
+    site = site_with_drift_correction({"sip": component_spec(installed), "db": component_spec("5.0")})
     if source == "override":
-        site.override(sip=spec("1.0"), db=spec("6.0"))
+        site.override(sip=component_spec("1.0"), db=component_spec("6.0"))
     else:
-        site.edit(V1 | {"db": spec("6.0")}, strategy={} if source == "staged" else None)
+        site.edit(V1 | {"db": component_spec("6.0")}, strategy={} if source == "staged" else None)
         site.step()
-    assert site.delivered() == {"db": spec("6.0")}
+    assert site.delivered() == {"db": component_spec("6.0")}
     assert list(DesiredStates(site.root.state).resolve_spec("a", "n1").components) == ["db"]
     assert "new schema" in site.node.rendered.guarded["sip"]
 
 
 def test_unblocked_components_are_delivered_without_drift_correction() -> None:
-    site = corrected(V2)
+    site = site_with_drift_correction(V2)
     site.configure()
     site.edit(V1)
     assert site.step() is StartResult.PINNED
@@ -52,14 +60,14 @@ def test_unblocked_components_are_delivered_without_drift_correction() -> None:
 
 
 def test_other_downgrades_are_delivered() -> None:
-    site = corrected(V3)
+    site = site_with_drift_correction(V3)
     site.edit(V2)
     site.step()
     assert site.delivered() == V2
 
 
 def test_abort_does_not_roll_a_stuck_node_back_from_an_irreversible_release() -> None:
-    site = corrected(V1)
+    site = site_with_drift_correction(V1)
     site.edit(V2)
     site.step()
     site.report(V2, DOWN)
@@ -70,24 +78,24 @@ def test_abort_does_not_roll_a_stuck_node_back_from_an_irreversible_release() ->
 
 
 def test_agent_receives_the_irreversible_versions() -> None:
-    assert corrected(V1).sent().components["sip"].irreversible_versions["2.0"] == "new schema"
-    assert "2.0" not in corrected(V3).sent().components["sip"].irreversible_versions
+    assert site_with_drift_correction(V1).sent().components["sip"].irreversible_versions["2.0"] == "new schema"
+    assert "2.0" not in site_with_drift_correction(V3).sent().components["sip"].irreversible_versions
 
 
 @pytest.mark.parametrize("was_declared", [True, False])
 def test_values_without_a_version_are_accepted_only_if_none_was_ever_declared(was_declared: bool) -> None:
-    site = corrected({"sip": spec("1.0", password="secret")})
-    site.edit({"sip": spec(port=1)}, "site", strategy=None)
-    site.report({"sip": spec("1.0", password="secret", port=1)}, declared=was_declared)
+    site = site_with_drift_correction({"sip": component_spec("1.0", password="secret")})
+    site.edit({"sip": component_spec(port=1)}, "site", strategy=None)
+    site.report({"sip": component_spec("1.0", password="secret", port=1)}, declared=was_declared)
     site.edit(None)
     site.step()
-    assert site.delivered() == ({} if was_declared else {"sip": spec(port=1)})
+    assert site.delivered() == ({} if was_declared else {"sip": component_spec(port=1)})
 
 
 @pytest.mark.parametrize("was_declared", [True, False])
 def test_removing_the_last_value_clears_only_a_declared_configuration(was_declared: bool) -> None:
-    site = corrected({"sip": spec("1.0", port=1)})
-    site.report({"sip": spec("1.0", port=1)}, declared=was_declared)
+    site = site_with_drift_correction({"sip": component_spec("1.0", port=1)})
+    site.report({"sip": component_spec("1.0", port=1)}, declared=was_declared)
     site.edit(V1)
     assert site.step() is (StartResult.TOOK_SLOT if was_declared else StartResult.PINNED)
     assert site.delivered() == V1

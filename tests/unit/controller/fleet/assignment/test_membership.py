@@ -12,16 +12,16 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     V1,
     V2,
     V3,
-    Site,
+    AssignmentHarness,
+    component_spec,
     name_of,
-    running,
-    spec,
-    updating,
+    site_during_update,
+    site_on_stable_revision,
 )
 
 
 def test_a_new_node_gets_the_stable_revision_during_a_pause() -> None:
-    site = Site()
+    site = AssignmentHarness()
     site.edit(V1, strategy=None)
     site.edit(V2)
     site.promote()
@@ -35,7 +35,7 @@ def test_a_new_node_gets_the_stable_revision_during_a_pause() -> None:
 
 
 def test_unstaged_and_unrelated_policies_need_no_write() -> None:
-    site = Site()
+    site = AssignmentHarness()
     site.edit(V1, strategy=None)
     site.edit(V2, "trial", tags=["trial"])
     site.promote("trial")
@@ -47,7 +47,7 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
 
 @pytest.mark.parametrize("has_baseline", [False, True])
 def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once(has_baseline: bool) -> None:
-    site = running()
+    site = site_on_stable_revision()
     if has_baseline:
         site.edit(V3, "trial", tags=["trial"], strategy=None)
     site.edit(V2, "trial", tags=["trial"])
@@ -63,7 +63,7 @@ def test_a_running_node_joins_a_trial_in_a_step_and_leaves_it_at_once(has_baseli
 
 
 def test_an_unstaged_edit_reaches_a_node_that_waits_to_join_the_policy() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2, "trial", tags=["trial"], strategy=None)
     site.edit(V3, "trial", tags=["trial"])
     site.retag("trial")
@@ -75,7 +75,7 @@ def test_an_unstaged_edit_reaches_a_node_that_waits_to_join_the_policy() -> None
 
 
 def test_a_node_that_has_not_reported_gets_a_new_tags_stable_revision() -> None:
-    site = Site()
+    site = AssignmentHarness()
     site.edit(V2, "trial", tags=["trial"])
     site.promote("trial")
     site.edit(V3, "trial", tags=["trial"])
@@ -85,7 +85,7 @@ def test_a_node_that_has_not_reported_gets_a_new_tags_stable_revision() -> None:
 
 
 def test_a_policy_that_replaces_another_assigns_its_stable_revision_at_once() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2, "gold", tags=["gold"])
     site.promote("gold")
     site.override(policy="gold")
@@ -93,19 +93,19 @@ def test_a_policy_that_replaces_another_assigns_its_stable_revision_at_once() ->
 
 
 def test_an_unrelated_tag_keeps_the_pin() -> None:
-    site = updating()
+    site = site_during_update()
     site.retag("rack-1")
     assert site.delivered() == V2
 
 
-def with_zone_policies() -> Site:
+def with_zone_policies() -> AssignmentHarness:
     """Returns a site whose node holds a revision that is not stable yet, and the policy of its zone."""
-    site = Site()
+    site = AssignmentHarness()
     for zone in ("a", "b"):
-        site.edit({"db": spec(zone)}, "site", zone)
+        site.edit({"db": component_spec(zone)}, "site", zone)
         site.promote("site", zone)
     site.join()
-    site.report(V2 | {"db": spec("a")})
+    site.report(V2 | {"db": component_spec("a")})
     site.edit(V2)
     site.step()
     return site
@@ -113,10 +113,10 @@ def with_zone_policies() -> Site:
 
 def test_a_move_keeps_shared_pins_and_swaps_the_zone_policies() -> None:
     site = with_zone_policies()
-    site.report(V2 | {"db": spec("a")})
+    site.report(V2 | {"db": component_spec("a")})
     site.move("b")
-    assert site.node.rendered.components == V2 | {"db": spec("b")}
-    assert site.delivered() == {"db": spec("b")}
+    assert site.node.rendered.components == V2 | {"db": component_spec("b")}
+    assert site.delivered() == {"db": component_spec("b")}
     assert "domains/a/" not in str(site.node.record)
 
 

@@ -17,16 +17,16 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     V1,
     V2,
     V3,
-    Site,
+    AssignmentHarness,
+    component_spec,
     name_of,
-    running,
-    spec,
-    updating,
+    site_during_update,
+    site_on_stable_revision,
 )
 
 
 def test_revision_choice_depends_on_pin_wave_and_rollout_state() -> None:
-    site = running()
+    site = site_on_stable_revision()
     stable, second = site.policy_status().pinned, site.edit(V2)
 
     def chosen(pinned: str, is_wave_open: bool = False, needs_repair: bool = False) -> str:
@@ -52,7 +52,7 @@ def test_revision_choice_depends_on_pin_wave_and_rollout_state() -> None:
 
 
 def test_drift_correction_delivers_the_assigned_revision() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     site.edit(V2)
     assert site.step(has_free_slot=False) is StartResult.NOTHING
@@ -62,15 +62,15 @@ def test_drift_correction_delivers_the_assigned_revision() -> None:
 
 
 def test_without_drift_correction_a_step_delivers_only_what_it_changes() -> None:
-    site = running(V1 | {"db": spec("5.0")})
-    site.report(V1 | {"db": spec("6.0")})
-    site.edit(V2 | {"db": spec("5.0")})
+    site = site_on_stable_revision(V1 | {"db": component_spec("5.0")})
+    site.report(V1 | {"db": component_spec("6.0")})
+    site.edit(V2 | {"db": component_spec("5.0")})
     site.step()
     assert site.delivered() == V2
 
 
 def test_an_unstaged_revision_replaces_older_pins() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2, strategy=None)
     assert site.node.rendered.components == V2
     site.edit(V3)
@@ -78,7 +78,7 @@ def test_an_unstaged_revision_replaces_older_pins() -> None:
 
 
 def test_overridden_node_needs_no_slot_and_reports_the_source() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V1, "trial", priority=1, strategy=None)
     site.edit(V2)
     assert (site.policy_status().changes, site.policy_status().overridden_by) == (False, name_of("trial"))
@@ -86,7 +86,7 @@ def test_overridden_node_needs_no_slot_and_reports_the_source() -> None:
 
 
 def test_a_node_that_already_runs_the_revision_needs_no_slot() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.report(V2)
     site.edit(V2, version="v2")
     assert site.step() is StartResult.PINNED
@@ -95,15 +95,15 @@ def test_a_node_that_already_runs_the_revision_needs_no_slot() -> None:
 
 
 def test_a_node_takes_one_step_at_a_time_unless_it_is_stuck() -> None:
-    site = updating()
-    site.edit({"sip": spec(port=1)}, "site")
+    site = site_during_update()
+    site.edit({"sip": component_spec(port=1)}, "site")
     assert site.step("site") is StartResult.NOTHING
     site.report(V2, DOWN)
     assert site.step("site") is StartResult.TOOK_SLOT
 
 
 def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
-    site = updating()
+    site = site_during_update()
     first_attempt = site.sent().terms.attempt
     site.report(V1, fell_back=True)
     site.edit(V2, priority=1)
@@ -116,19 +116,19 @@ def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
 
 
 def test_fix_also_delivers_the_components_that_rolled_back_with_the_failed_one() -> None:
-    site = running(V1 | {"db": spec("5.0")})
-    site.edit(V2 | {"db": spec("6.0")})
+    site = site_on_stable_revision(V1 | {"db": component_spec("5.0")})
+    site.edit(V2 | {"db": component_spec("6.0")})
     site.step()
-    site.report(V1 | {"db": spec("5.0")}, fell_back=True)
-    site.edit(V3 | {"db": spec("6.0")})
+    site.report(V1 | {"db": component_spec("5.0")}, fell_back=True)
+    site.edit(V3 | {"db": component_spec("6.0")})
     site.step()
-    assert site.delivered() == V3 | {"db": spec("6.0")}
+    assert site.delivered() == V3 | {"db": component_spec("6.0")}
 
 
 @pytest.mark.parametrize(("action", "expected"), [("ABORT", V1), ("OVERRIDE", V2)])
 def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes(action: str, expected: object) -> None:
-    site = updating()
-    site.override(db=spec("6.0"))
+    site = site_during_update()
+    site.override(db=component_spec("6.0"))
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + SOAK_MS))
     site.configure(freezes=[freeze], drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     assert not site.delivered()
@@ -141,23 +141,23 @@ def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes
 
 
 def test_a_retry_does_not_use_an_undelivered_override_as_its_canary() -> None:
-    site = running()
-    site.override(sip=spec("1.5"))
+    site = site_on_stable_revision()
+    site.override(sip=component_spec("1.5"))
     site.edit(V2)
     site.control("RETRY")
     assert site.step() is StartResult.PINNED
 
 
 def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration() -> None:
-    site = running({"sip": spec("1.0", port=1)})
-    site.override(sip=spec("1.5"))
-    site.edit({"sip": spec("2.0", port=1)})
+    site = site_on_stable_revision({"sip": component_spec("1.0", port=1)})
+    site.override(sip=component_spec("1.5"))
+    site.edit({"sip": component_spec("2.0", port=1)})
     site.control("RETRY")
     assert site.step() is StartResult.PINNED
 
 
 def test_an_edit_is_delivered_until_it_is_applied_but_drift_is_not_repaired() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2, strategy=None)
     assert site.delivered() == V2
     site.report(V1)
@@ -169,7 +169,7 @@ def test_an_edit_is_delivered_until_it_is_applied_but_drift_is_not_repaired() ->
 
 
 def test_a_started_step_can_use_the_window_until_it_closes() -> None:
-    site = updating()
+    site = site_during_update()
     site.configure(constraints={"maintenance_window": "Sun 02:00-04:00"})
     desired, closes_ms = DesiredStates(site.root.state), 1_772_337_600_000
     assert desired.maintained_state("a", "n1", closes_ms - 60_000).apply.components
@@ -177,7 +177,7 @@ def test_a_started_step_can_use_the_window_until_it_closes() -> None:
 
 
 def test_an_unverified_version_blocks_the_step() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2)
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     site.write(SUPPLY_POLICY, enforced, "domains/a")
@@ -186,7 +186,7 @@ def test_an_unverified_version_blocks_the_step() -> None:
 
 
 def test_step_does_not_reactivate_another_policys_purge() -> None:
-    site = running({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
+    site = site_on_stable_revision({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
     site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
     site.edit(None)
     assert "delete the data of sip" in site.policy_status().blocker
@@ -194,9 +194,9 @@ def test_step_does_not_reactivate_another_policys_purge() -> None:
 
 
 def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.configure(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
-    site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
+    site.edit({"sip": component_spec("0.1")}, "old", priority=-1, strategy=None)
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
     assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
     assert "edit or retry the policy to replace it" in site.node.blocker
@@ -207,13 +207,13 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
 
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_one_edit_replaces_several_lost_revisions(has_moved: bool) -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.root.now_ms += 60_000  # A fast clock must not make an earlier revision look like a replacement.
-    site.edit({"sip": spec("1.1")})
+    site.edit({"sip": component_spec("1.1")})
     site.root.now_ms -= 60_000
     backup_offset = len(site.root.commits)
     for version in ("1.2", "1.3", "1.4"):
-        site.edit({"sip": spec(version)})
+        site.edit({"sip": component_spec(version)})
     site.step()
     if has_moved:
         site.move("b")
@@ -231,7 +231,7 @@ def test_one_edit_replaces_several_lost_revisions(has_moved: bool) -> None:
 
 
 def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
-    site = updating()
+    site = site_during_update()
     earlier = site.node.record
     site.control("ABORT")
     assert site.step() is StartResult.KEPT_SLOT
@@ -246,8 +246,8 @@ def test_a_node_that_only_stores_configuration_takes_no_slot_for_a_version(
     stored: list[dict[str, object]], version: str, started: StartResult
 ) -> None:
     """Such a step would never finish, or would pass as a canary without running the version."""
-    site = Site()
+    site = AssignmentHarness()
     site.join()
     site.write(ACTUAL_STATE, node_pb2.ActualState(stores_documents=True, components=stored))
-    site.edit({"sip": spec(version, port=5060)})
+    site.edit({"sip": component_spec(version, port=5060)})
     assert site.step() is started

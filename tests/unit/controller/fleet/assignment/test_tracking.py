@@ -22,17 +22,17 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     V1,
     V2,
     V3,
-    Site,
-    running,
-    spec,
-    updating,
+    AssignmentHarness,
+    component_spec,
+    site_during_update,
+    site_on_stable_revision,
 )
 
 DAY_MS = 86_400_000
 
 
-def soaked() -> Site:
-    site = updating()
+def site_after_soak() -> AssignmentHarness:
+    site = site_during_update()
     site.report(V2)
     site.follow(SOAK_MS)
     assert site.state() is StepPhase.SUCCEEDED
@@ -40,7 +40,7 @@ def soaked() -> Site:
 
 
 def test_soak_ends_at_its_deadline_and_requires_a_heartbeat() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2)
     soak_end_ms = site.node.record.steps[0].update_time.ToMilliseconds() + SOAK_MS
     assert site.follow(SOAK_MS // 2).deadline_ms == soak_end_ms
@@ -51,7 +51,7 @@ def test_soak_ends_at_its_deadline_and_requires_a_heartbeat() -> None:
 
 @pytest.mark.parametrize("has_completed", [False, True])
 def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_completed: bool) -> None:
-    site = soaked()
+    site = site_after_soak()
     site.promote()
     run = RolloutRun(target=site.node.record.steps[0].revision, has_completed=has_completed)
     key = DomainRun(ROOT, ROOT, "policies/base").key_in(ROOT)
@@ -62,8 +62,8 @@ def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_complete
 
 
 def test_a_late_failure_counts_only_against_the_policy_of_its_component() -> None:
-    site, modem = soaked(), {"modem": spec("3.1")}
-    site.report(V2 | {"modem": spec("3.0")})
+    site, modem = site_after_soak(), {"modem": component_spec("3.1")}
+    site.report(V2 | {"modem": component_spec("3.0")})
     site.edit(modem, "modem")
     site.step("modem")
     site.report(V2 | modem)
@@ -77,31 +77,31 @@ def test_a_late_failure_counts_only_against_the_policy_of_its_component() -> Non
 
 
 def test_a_node_that_loses_the_target_no_longer_counts_as_updated() -> None:
-    site = soaked()
+    site = site_after_soak()
     site.report(V1)
     assert site.state() is StepPhase.DRIFTED
 
 
 def test_lagging_behind_another_source_is_not_a_failure() -> None:
-    site = soaked()
-    site.override(sip=spec(port=1))
+    site = site_after_soak()
+    site.override(sip=component_spec(port=1))
     site.report(V2)
     assert site.state() is StepPhase.SUCCEEDED
 
 
 def test_a_step_also_waits_for_values_that_another_source_adds() -> None:
-    site = updating()
-    site.override(sip=spec(port=1))
+    site = site_during_update()
+    site.override(sip=component_spec(port=1))
     site.report(V2)
     assert site.state() is StepPhase.UPDATING
-    site.report({"sip": spec("2.0", port=1)})
+    site.report({"sip": component_spec("2.0", port=1)})
     assert site.state() is StepPhase.SOAKING
 
 
 def test_repair_by_override_frees_the_slot_but_is_not_a_success() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2, DOWN)
-    site.override(sip=spec("3.0"))
+    site.override(sip=component_spec("3.0"))
     site.follow()
     assert site.state() is StepPhase.STUCK
     site.report(V3)
@@ -109,13 +109,13 @@ def test_repair_by_override_frees_the_slot_but_is_not_a_success() -> None:
 
 
 def test_overridden_step_keeps_its_slot_while_the_agent_can_still_roll_back() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2)
     actual = ACTUAL_STATE.message()
     actual.CopyFrom(site.node.report.actual)
     actual.components[0].updates.add(state="UPDATE_STATE_SOAKING", attempt=site.sent().terms.attempt)
     site.write(ACTUAL_STATE, actual)
-    site.override(sip=spec("3.0"))
+    site.override(sip=component_spec("3.0"))
     site.follow()
     assert site.state() is StepPhase.SOAKING
     site.report(V3)
@@ -123,14 +123,14 @@ def test_overridden_step_keeps_its_slot_while_the_agent_can_still_roll_back() ->
 
 
 def test_a_failed_step_keeps_its_pin() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V1, fell_back=True)
     site.follow(DAY_MS)
     assert (site.state(), site.node.rendered.components) == (StepPhase.FAILED, V2)
 
 
 def test_a_failed_repair_keeps_the_slot() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2, DOWN)
     site.edit(V3)
     assert site.step(has_free_slot=False) is StartResult.KEPT_SLOT
@@ -139,7 +139,7 @@ def test_a_failed_repair_keeps_the_slot() -> None:
 
 
 def test_already_failed_component_is_not_blamed_on_the_revision() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.report(V1, DOWN)
     site.edit(V2)
     site.step()
@@ -149,19 +149,19 @@ def test_already_failed_component_is_not_blamed_on_the_revision() -> None:
 
 @pytest.mark.parametrize("goes_down", [False, True])
 def test_bad_value_from_another_policy_excuses_a_rollback_but_not_an_outage(goes_down: bool) -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V1, fell_back=True)
-    site.edit({"sip": spec(port=1)}, "site")
+    site.edit({"sip": component_spec(port=1)}, "site")
     site.step("site")
     if goes_down:
-        site.report({"sip": spec("2.0", port=1)}, DOWN)
+        site.report({"sip": component_spec("2.0", port=1)}, DOWN)
     else:
         site.report(V1, fell_back=True)
     assert site.state("site") is (StepPhase.STUCK if goes_down else StepPhase.FAILURE_IGNORED)
 
 
 def test_node_that_disconnects_while_soaking_is_silent_until_it_reconnects() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2)
     site.connect("AUTONOMOUS")
     site.follow(DAY_MS)
@@ -172,14 +172,14 @@ def test_node_that_disconnects_while_soaking_is_silent_until_it_reconnects() -> 
 
 
 def test_a_soak_that_started_in_the_future_restarts_now() -> None:
-    site = updating()
+    site = site_during_update()
     site.report(V2)
     site.follow(-DAY_MS)
     site.follow(SOAK_MS)
     assert site.state() is StepPhase.SUCCEEDED
 
 
-def start_job(site: Site, revision: str = "1") -> StartResult:
+def start_job(site: AssignmentHarness, revision: str = "1") -> StartResult:
     node = site.node
     started = start_job_step(
         node, "domains/global/jobs/restart", revision, "c1",
@@ -190,7 +190,7 @@ def start_job(site: Site, revision: str = "1") -> StartResult:
 
 
 def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_retry() -> None:
-    site = running()
+    site = site_on_stable_revision()
     start_job(site)
     assert StepPhase(site.follow(DAY_MS).record.steps[0].state) is StepPhase.FAILED
     assert start_job(site) is StartResult.NOTHING
@@ -199,7 +199,7 @@ def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_r
 
 @pytest.mark.parametrize(("result", "expected"), [("FAILED", StepPhase.FAILED), ("SUCCEEDED", StepPhase.SOAKING)])
 def test_recovered_node_is_evaluated_by_its_command_result(result: str, expected: StepPhase) -> None:
-    site = running()
+    site = site_on_stable_revision()
     start_job(site)
     delivery = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{result}")
     site.write(DELIVERY, delivery, "commands/c1/n1")
@@ -210,7 +210,7 @@ def test_recovered_node_is_evaluated_by_its_command_result(result: str, expected
 
 
 def test_excused_failure_blocks_promotion_without_a_canary_until_the_node_recovers() -> None:
-    site = running()
+    site = site_on_stable_revision()
     site.report(V1, DOWN)
     site.edit(V2)
     site.step()
@@ -222,8 +222,8 @@ def test_excused_failure_blocks_promotion_without_a_canary_until_the_node_recove
 
 
 def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> None:
-    site = updating()
-    site.override(sip=spec("1.0"))
+    site = site_during_update()
+    site.override(sip=component_spec("1.0"))
     link = LinkState(mode="CONNECTIVITY_MODE_EDGE_CACHED", sync_interval={"seconds": 3600})
     site.write(LINK_STATE, link)
     site.follow(SOAK_MS)
@@ -235,20 +235,20 @@ def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> Non
 
 
 def test_hiding_only_the_value_that_broke_a_node_does_not_make_it_a_successful_canary() -> None:
-    site = running()
-    site.edit({"sip": spec("2.0", port=0)})
+    site = site_on_stable_revision()
+    site.edit({"sip": component_spec("2.0", port=0)})
     site.step()
-    site.report({"sip": spec("2.0", port=0)}, DOWN)
-    site.override(sip=spec(port=1))
-    site.report({"sip": spec("2.0", port=1)})
+    site.report({"sip": component_spec("2.0", port=0)}, DOWN)
+    site.override(sip=component_spec(port=1))
+    site.report({"sip": component_spec("2.0", port=1)})
     assert site.state() is StepPhase.INCONCLUSIVE
 
 
 def test_overridden_step_ends_even_if_the_link_timestamp_is_wrong() -> None:
-    site = updating()
+    site = site_during_update()
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     link.since.FromMilliseconds(site.root.now_ms + DAY_MS)
     site.write(LINK_STATE, link)
-    site.override(sip=spec("1.0"))
+    site.override(sip=component_spec("1.0"))
     site.follow(SOAK_MS)
     assert site.state() is StepPhase.INCONCLUSIVE

@@ -13,21 +13,21 @@ NOW_MS = 1_800_000_000_000
 MAX_AGE_MS = 3 * 3_600_000
 
 
-def value(number: int) -> str:
+def register_value(number: int) -> str:
     return f"sha256:{number:064x}"
 
 
-def said(key: bytes = KEY, /, **registers: int) -> Measurements:
+def build_statement(key: bytes = KEY, /, **registers: int) -> Measurements:
     """Returns a statement. The values of its registers are numbers."""
-    values = {name: value(number) for name, number in registers.items()}
+    values = {name: register_value(number) for name, number in registers.items()}
     return Measurements(values, "ed25519", key, "run-1", NOW_MS, lambda name: [(f"{name}.file", values[name])])
 
 
-def expected(
+def build_expectation(
     *pinned: str,
     on_failure: int = attestation_pb2.FAILURE_ACTION_ATTENTION,
     rules: Mapping[str, set[int]] | None = None,
 ) -> EffectiveAttestationPolicy:
     """Returns what is expected: pinned registers, and rules by register."""
-    made = tuple((name, frozenset(map(value, allowed))) for name, allowed in (rules or {}).items())
+    made = tuple((name, frozenset(map(register_value, allowed))) for name, allowed in (rules or {}).items())
     return EffectiveAttestationPolicy(made, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)

@@ -19,9 +19,9 @@ from controller.fleet.attestation.statement import Measurements, format_digest
 from controller.fleet.attestation.states import AttestationEvidence
 from souverix.trust.agent_proofs import NOT_INSPECTED, extend_register
 from souverix.v1 import node_pb2
-from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
+from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, build_expectation, register_value
 
-PINNED = expected("agent.program", "configuration", "files")
+PINNED = build_expectation("agent.program", "configuration", "files")
 GATEWAY, BESIDE = "/opt/gateway", "/etc/beside"
 
 
@@ -36,10 +36,10 @@ class Host(NamedTuple):
     db: str = ""
 
     def says(self) -> Measurements:
-        files = [(BESIDE, value(self.beside)), (GATEWAY, value(self.gateway))]
-        configs = ({"db": self.db} if self.db else {}) | {"gateway": value(self.config)}
+        files = [(BESIDE, register_value(self.beside)), (GATEWAY, register_value(self.gateway))]
+        configs = ({"db": self.db} if self.db else {}) | {"gateway": register_value(self.config)}
         registers = {
-            "agent.program": value(self.program),
+            "agent.program": register_value(self.program),
             "configuration": compute_configuration_value(configs),
             "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
@@ -52,20 +52,20 @@ def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
     made = Update(component="gateway")
     if version:
         made.version = f"{version}.0"
-        made.measurements.files.add(name=GATEWAY, digest=value(version))
-        made.measurements.files.add(name="/not/measured/here", digest=value(9))
+        made.measurements.files.add(name=GATEWAY, digest=register_value(version))
+        made.measurements.files.add(name="/not/measured/here", digest=register_value(9))
     if config:
-        made.config_hash = value(config)
-        made.measurements.registers.add(register="configuration", value=value(config))
+        made.config_hash = register_value(config)
+        made.measurements.registers.add(register="configuration", value=register_value(config))
     if program:
-        made.measurements.registers.add(register="agent.program", value=value(program))
+        made.measurements.registers.add(register="agent.program", value=register_value(program))
     return made
 
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
     """What a node reports with a version, to which it was updated from the one before."""
     state = node_pb2.ActualState()
-    state.components.add(name="gateway", version=f"{version}.0", config_hash=value(config)).updates.add(
+    state.components.add(name="gateway", version=f"{version}.0", config_hash=register_value(config)).updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"
     )
     return state
@@ -122,7 +122,7 @@ def test_only_measurements_declared_by_the_update_may_change(
 def test_only_the_unexpected_files_are_findings() -> None:
     baseline = add_planned_update(first_baseline(), V2)
     (finding,) = appraise(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
-    assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, value(7))]
+    assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, register_value(7))]
 
 
 def test_installed_update_is_no_longer_pending() -> None:
@@ -162,7 +162,7 @@ def test_operator_accepted_measurements_override_those_of_the_update() -> None:
     verdict = appraise(said, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
     assert verdict.evidence is AttestationEvidence.HOLDS
     assert verdict.new_baseline is not None
-    assert verdict.new_baseline.files[GATEWAY] == value(7)
+    assert verdict.new_baseline.files[GATEWAY] == register_value(7)
 
 
 @pytest.mark.parametrize(("back_to", "holds"), [("1.0", True), ("0.9", False)])
@@ -187,7 +187,7 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
 def beside(version: int) -> Update:
     """An update of another component, which brings the other file with the same number."""
     made = Update(component="beside", version=f"{version}.0")
-    made.measurements.files.add(name=BESIDE, digest=value(version))
+    made.measurements.files.add(name=BESIDE, digest=register_value(version))
     return made
 
 
@@ -213,24 +213,24 @@ def test_the_configuration_of_every_component_is_attested_until_its_removal() ->
         return appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
 
     baseline = first_baseline()
-    assert not holds(Host(db=value(5)))
+    assert not holds(Host(db=register_value(5)))
 
     added, reported = update(config=5), reports(1)
     added.component = "db"
     baseline = add_planned_update(baseline, added)
-    assert holds(Host(db=value(5)))
+    assert holds(Host(db=register_value(5)))
     assert not holds(Host(config=5)), "the update is for another component"
 
-    reported.components.add(name="db", config_hash=value(5))
+    reported.components.add(name="db", config_hash=register_value(5))
     baseline = accept_installed_updates(baseline, reported, NOW_MS)
-    assert [holds(Host(db=each)) for each in (value(5), value(6), "")] == [True, False, False]
+    assert [holds(Host(db=each)) for each in (register_value(5), register_value(6), "")] == [True, False, False]
 
     removal = Update(component="db", is_removal=True)
     removal.measurements.registers.add(register="configuration")
     baseline = add_planned_update(baseline, removal)
     assert holds(Host())
     baseline = accept_installed_updates(baseline, AT_1, NOW_MS)
-    assert [holds(Host(db=each)) for each in (value(5), "")] == [False, True]
+    assert [holds(Host(db=each)) for each in (register_value(5), "")] == [False, True]
 
 
 @pytest.mark.parametrize(

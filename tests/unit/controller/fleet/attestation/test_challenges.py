@@ -17,7 +17,7 @@ def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) 
     return Challenge(nonce, Attester("c", node, "s", "r"), link, made_s, None)
 
 
-def refusal(challenges: Challenges, *asked: object) -> str:
+def rejection_reason(challenges: Challenges, *asked: object) -> str:
     with pytest.raises(StatementRejected) as refused:
         challenges.consume(*asked)  # type: ignore[arg-type]
     return refused.value.reason
@@ -28,19 +28,19 @@ def test_challenge_is_single_use() -> None:
     made = challenge("n1", b"a")
     challenges.add(made)
     assert challenges.consume("n1", LINK, b"a", 1) is made
-    assert refusal(challenges, "n1", LINK, b"a", 1) == "REPLAYED"
+    assert rejection_reason(challenges, "n1", LINK, b"a", 1) == "REPLAYED"
 
 
 def test_challenge_expires() -> None:
     challenges = Challenges(ttl_s=30)
     challenges.add(challenge("n1", b"a"))
     assert challenges.expire_unanswered(30) == []
-    assert refusal(challenges, "n1", LINK, b"a", 30.1) == "LATE"
+    assert rejection_reason(challenges, "n1", LINK, b"a", 30.1) == "LATE"
     challenges.add(challenge("n1", b"b", 40))
     challenges.add(challenge("n2", b"c", 50))
     assert challenges.next_expiry_s() == 70
     assert challenges.expire_unanswered(71) == ["n1"]
-    assert refusal(challenges, "n1", LINK, b"b", 71) == "LATE"
+    assert rejection_reason(challenges, "n1", LINK, b"b", 71) == "LATE"
     assert len(challenges) == 1
 
 
@@ -57,8 +57,8 @@ def test_delayed_response_is_accepted_up_to_a_limit() -> None:
 def test_challenge_is_bound_to_one_node_and_link() -> None:
     challenges = Challenges()
     challenges.add(challenge("n1", b"a"))
-    assert refusal(challenges, "n2", LINK, b"a", 1) == "UNSOLICITED"
-    assert refusal(challenges, "n1", b"other", b"a", 1) == "UNSOLICITED"
+    assert rejection_reason(challenges, "n2", LINK, b"a", 1) == "UNSOLICITED"
+    assert rejection_reason(challenges, "n1", b"other", b"a", 1) == "UNSOLICITED"
     assert challenges.consume("n1", LINK, b"a", 1).attester.node == "n1"
 
 
@@ -66,7 +66,7 @@ def test_new_challenge_invalidates_the_previous_one() -> None:
     challenges = Challenges()
     challenges.add(challenge("n1", b"a"))
     challenges.add(challenge("n1", b"b", 1))
-    assert refusal(challenges, "n1", LINK, b"a", 2) == "LATE"
+    assert rejection_reason(challenges, "n1", LINK, b"a", 2) == "LATE"
     assert challenges.consume("n1", LINK, b"b", 2).nonce == b"b"
 
 
@@ -81,10 +81,10 @@ def test_pending_and_remembered_challenges_are_limited() -> None:
     for number in range(10_000):
         challenges.add(challenge("n3", number.to_bytes(4, "big")))
     latest, first = (9_998).to_bytes(4, "big"), bytes(4)
-    assert refusal(challenges, "n3", LINK, latest, 1) == "LATE"
-    assert refusal(challenges, "n3", LINK, first, 1) == "UNSOLICITED"
+    assert rejection_reason(challenges, "n3", LINK, latest, 1) == "LATE"
+    assert rejection_reason(challenges, "n3", LINK, first, 1) == "UNSOLICITED"
     challenges.clear()
-    assert refusal(challenges, "n3", LINK, latest, 1) == "UNSOLICITED"
+    assert rejection_reason(challenges, "n3", LINK, latest, 1) == "UNSOLICITED"
 
 
 def test_no_nonce_is_accepted_twice_in_random_sequences() -> None:

@@ -14,7 +14,7 @@ from controller.fleet.attestation.states import AttestationEvidence
 from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
 from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.controller.fleet.attestation.attestations import KEY, said, value
+from tests.unit.controller.fleet.attestation.attestations import KEY, build_statement, register_value
 
 Spec = attestation_pb2.AttestationPolicySpec
 ATTENTION = attestation_pb2.FAILURE_ACTION_ATTENTION
@@ -36,7 +36,7 @@ def declare(root: MemoryController, domain: str, spec: Spec) -> None:
 
 
 def rule(register: str, *allowed: int) -> Any:
-    return attestation_pb2.RegisterRule(register=register, allowed=map(value, allowed))
+    return attestation_pb2.RegisterRule(register=register, allowed=map(register_value, allowed))
 
 
 def test_nothing_is_required_without_a_policy() -> None:
@@ -76,7 +76,9 @@ def test_policies_combine_and_the_strictest_setting_wins() -> None:
     # Twice within the time that a verification counts.
     assert below.interval_ms == 450_000
     for number in range(1, 5):
-        verdict = appraise(said(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline())
+        verdict = appraise(
+            build_statement(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline()
+        )
         assert (verdict.evidence is AttestationEvidence.HOLDS) == (number == 2)
 
 
@@ -97,8 +99,8 @@ def test_statement_that_passes_in_a_child_never_fails_in_its_parent() -> None:
             resolve_attestation_policy(root.state, ROOT),
             resolve_attestation_policy(root.state, "region-a"),
         )
-        baseline = Baseline({register: value(1) for register in registers}, KEY)
+        baseline = Baseline({register: register_value(1) for register in registers}, KEY)
         for measured in itertools.product(range(4), repeat=3):
-            statement = said(KEY, **dict(zip(registers, measured, strict=True)))
+            statement = build_statement(KEY, **dict(zip(registers, measured, strict=True)))
             if appraise(statement, below, baseline).evidence is AttestationEvidence.HOLDS:
                 assert appraise(statement, above, baseline).evidence is not AttestationEvidence.CONTRADICTS

@@ -22,23 +22,30 @@ from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attestation_pb2, lifecycle_pb2
-from tests.unit.controller.fleet.attestation.attestations import KEY, MAX_AGE_MS, NOW_MS, expected, said, value
+from tests.unit.controller.fleet.attestation.attestations import (
+    KEY,
+    MAX_AGE_MS,
+    NOW_MS,
+    build_expectation,
+    build_statement,
+    register_value,
+)
 
-PINNED = Baseline({"r": value(1)}, KEY)
+PINNED = Baseline({"r": register_value(1)}, KEY)
 ATTENTION = attestation_pb2.FAILURE_ACTION_ATTENTION
 QUARANTINE = attestation_pb2.FAILURE_ACTION_QUARANTINE
 
 
 def came(number: int, demands: EffectiveAttestationPolicy | None = None) -> AttestationVerdict:
-    statement = said(r=number)
-    return appraise(statement, demands or expected("r"), PINNED)
+    statement = build_statement(r=number)
+    return appraise(statement, demands or build_expectation("r"), PINNED)
 
 
 def record(before: Any, evidence: AttestationVerdict, now_ms: int = NOW_MS, demand_ms: int | None = None) -> Any:
-    return build_next_record(before, evidence, expected("r"), now_ms, "c", demand_ms)
+    return build_next_record(before, evidence, build_expectation("r"), now_ms, "c", demand_ms)
 
 
-def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
+def verified_attestation(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
     made = record(None, came(1), now_ms)
     assert made is not None
     entry: attestation_pb2.NodeAttestation = made
@@ -46,7 +53,7 @@ def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
 
 
 def test_success_is_recorded_initially_and_after_half_its_validity() -> None:
-    entry = verified()
+    entry = verified_attestation()
     assert get_recorded_integrity(entry) is Integrity.VERIFIED
     assert entry.reason == "AS_EXPECTED"
     assert entry.expire_time.ToMilliseconds() == NOW_MS + MAX_AGE_MS
@@ -74,7 +81,7 @@ def test_recorded_time_never_leads_and_lags_by_at_most_half_the_validity() -> No
 
 
 def test_shortened_validity_is_recorded_immediately() -> None:
-    entry = verified()
+    entry = verified_attestation()
     shorter = EffectiveAttestationPolicy((), frozenset({"r"}), 10_000, 60_000, ATTENTION)
     made = build_next_record(entry, came(1), shorter, NOW_MS + 1_000, "c", None)
     assert made is not None
@@ -82,7 +89,7 @@ def test_shortened_validity_is_recorded_immediately() -> None:
 
 
 def test_verification_expires_even_if_the_expiry_is_not_recorded() -> None:
-    entry = verified()
+    entry = verified_attestation()
     end_ms = NOW_MS + MAX_AGE_MS
     assert evaluate_integrity(entry, end_ms - 1) is Integrity.VERIFIED
     assert verified_ms(entry, end_ms - 1) == NOW_MS
@@ -100,7 +107,7 @@ def test_verification_expires_even_if_the_expiry_is_not_recorded() -> None:
 
 
 def test_failure_is_recorded_again_only_if_its_findings_change() -> None:
-    failed = record(verified(), came(2), NOW_MS + 1)
+    failed = record(verified_attestation(), came(2), NOW_MS + 1)
     assert (failed.renewal, failed.state) == (False, Integrity.FAILED)
     assert failed.previous_state == Integrity.VERIFIED
     assert failed.findings[0].parts[0].name == "r.file"
@@ -113,15 +120,15 @@ def test_failure_is_recorded_again_only_if_its_findings_change() -> None:
 
 
 def test_triggered_statement_is_always_recorded() -> None:
-    answered = record(verified(), came(1), NOW_MS + 5, demand_ms=NOW_MS + 4)
+    answered = record(verified_attestation(), came(1), NOW_MS + 5, demand_ms=NOW_MS + 4)
     assert answered.trigger_time.ToMilliseconds() == NOW_MS + 4
     assert answered.renewal
 
 
 def test_new_measurements_are_recorded_even_if_not_required() -> None:
-    statement = said(r=1, other=8)
-    verdict = appraise(statement, expected("r"), PINNED)
-    made = record(verified(), verdict, NOW_MS + 1)
+    statement = build_statement(r=1, other=8)
+    verdict = appraise(statement, build_expectation("r"), PINNED)
+    made = record(verified_attestation(), verdict, NOW_MS + 1)
     assert {each.register for each in made.registers} == {"r", "other"}
     assert made.renewal
 
@@ -129,7 +136,7 @@ def test_new_measurements_are_recorded_even_if_not_required() -> None:
 def test_missing_response_is_recorded_for_a_node_that_never_attested() -> None:
     silent = record(None, AttestationVerdict(AttestationEvidence.SILENT))
     assert (silent.state, silent.reason) == (Integrity.UNKNOWN, "NO_ANSWER")
-    assert record(verified(), AttestationVerdict(AttestationEvidence.SILENT), NOW_MS + 1) is None
+    assert record(verified_attestation(), AttestationVerdict(AttestationEvidence.SILENT), NOW_MS + 1) is None
 
 
 @pytest.mark.parametrize(
@@ -146,22 +153,24 @@ def test_missing_response_is_recorded_for_a_node_that_never_attested() -> None:
 def test_failure_quarantines_the_node_if_the_policy_requires_it(
     on_failure: int, is_fresh: bool, stage: LifecycleStage, isolates: bool
 ) -> None:
-    entry = record(verified(), came(2), NOW_MS + 1)
+    entry = record(verified_attestation(), came(2), NOW_MS + 1)
     lived = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
     asked = build_quarantine_request(
-        entry, lived, expected("r", on_failure=on_failure), is_fresh=is_fresh, principal="c"
+        entry, lived, build_expectation("r", on_failure=on_failure), is_fresh=is_fresh, principal="c"
     )
     assert (asked is not None) == isolates
 
 
 def test_a_verified_node_is_not_quarantined() -> None:
-    demands = expected("r", on_failure=QUARANTINE)
-    assert build_quarantine_request(verified(), None, demands, is_fresh=True, principal="c") is None
+    demands = build_expectation("r", on_failure=QUARANTINE)
+    assert build_quarantine_request(verified_attestation(), None, demands, is_fresh=True, principal="c") is None
 
 
-def quarantined() -> lifecycle_pb2.LifecycleState:
-    entry = record(verified(), came(2), NOW_MS + 1)
-    asked = build_quarantine_request(entry, None, expected("r", on_failure=QUARANTINE), is_fresh=True, principal="c")
+def quarantined_state() -> lifecycle_pb2.LifecycleState:
+    entry = record(verified_attestation(), came(2), NOW_MS + 1)
+    asked = build_quarantine_request(
+        entry, None, build_expectation("r", on_failure=QUARANTINE), is_fresh=True, principal="c"
+    )
     assert asked is not None
     return apply_transition(None, asked, NOW_MS + 1)
 
@@ -171,7 +180,7 @@ def release(**fields: Any) -> TransitionRequest:
 
 
 def test_release_requires_a_new_verification_or_an_override() -> None:
-    held = quarantined()
+    held = quarantined_state()
     for too_early_ms in (None, NOW_MS, NOW_MS + 1):
         with pytest.raises(WrongState, match="has not been verified since"):
             apply_transition(held, release(verified_ms=too_early_ms), NOW_MS + 9)
@@ -193,11 +202,11 @@ def test_override_is_valid_only_for_a_quarantine_release() -> None:
 
 def test_node_measurements_cannot_flood_the_log() -> None:
     names = [f"r{n}" for n in range(20)]
-    parts = [(f"part-{n}", value(n)) for n in range(40)]
-    registers = {name: value(9) for name in names}
+    parts = [(f"part-{n}", register_value(n)) for n in range(40)]
+    registers = {name: register_value(9) for name in names}
     statement = Measurements(registers, "ed25519", KEY, "run", NOW_MS, lambda name: parts)
-    demands = expected(*names)
-    baseline = Baseline({name: value(1) for name in names}, KEY)
+    demands = build_expectation(*names)
+    baseline = Baseline({name: register_value(1) for name in names}, KEY)
     verdict = appraise(statement, demands, baseline)
     made = build_next_record(None, verdict, demands, NOW_MS, "c", None)
     assert made is not None

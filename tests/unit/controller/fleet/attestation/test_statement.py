@@ -21,7 +21,7 @@ VERIFIER = Ed25519Verifier()
 Statement = nodelink_pb2.AttestationStatement
 
 
-def unsigned(**registers: list[bytes]) -> Statement:
+def unsigned_statement(**registers: list[bytes]) -> Statement:
     said = Statement(nonce=b"\x05" * 32, scheme="ed25519", public_key=SIGNER.public_key)
     said.time.seconds = 1_800_000_000
     for name, digests in sorted(registers.items()):
@@ -31,19 +31,19 @@ def unsigned(**registers: list[bytes]) -> Statement:
     return said
 
 
-def signed(said: Statement, attester: Attester = SPEAKER) -> Statement:
+def sign_statement(said: Statement, attester: Attester = SPEAKER) -> Statement:
     said.signature = SIGNER.sign(statement_message(said, attester))
     return said
 
 
-def refusal(said: Statement, attester: Attester = SPEAKER) -> str:
+def rejection_reason(said: Statement, attester: Attester = SPEAKER) -> str:
     with pytest.raises(StatementRejected) as refused:
         verify_statement(said, attester, VERIFIER)
     return refused.value.reason
 
 
 def test_valid_statement_is_parsed() -> None:
-    said = verify_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
+    said = verify_statement(sign_statement(unsigned_statement(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
     assert said.registers["b"] == "sha256:" + "0" * 64
     assert said.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
     assert (said.run, said.node_ms) == ("r1", 1_800_000_000_000)
@@ -60,7 +60,7 @@ def test_valid_statement_is_parsed() -> None:
     ],
 )
 def test_statement_is_bound_to_its_node_run_and_controller(attester: Attester) -> None:
-    assert refusal(signed(unsigned(a=[b"\x01" * 32])), attester) == "BAD_SIGNATURE"
+    assert rejection_reason(sign_statement(unsigned_statement(a=[b"\x01" * 32])), attester) == "BAD_SIGNATURE"
 
 
 def _other_nonce(said: Statement) -> None:
@@ -96,49 +96,49 @@ def _other_key(said: Statement) -> None:
     "change", [_other_nonce, _other_time, _other_value, _other_part_name, _register_less, _register_more, _other_key]
 )
 def test_modifying_any_field_invalidates_the_statement(change: Callable[[Statement], None]) -> None:
-    said = signed(unsigned(a=[b"\x01" * 32]))
+    said = sign_statement(unsigned_statement(a=[b"\x01" * 32]))
     change(said)
-    assert refusal(said) == "BAD_SIGNATURE"
+    assert rejection_reason(said) == "BAD_SIGNATURE"
 
 
 @pytest.mark.parametrize(
     ("said", "reason"),
     [
-        (unsigned(**{f"r{n:02}": [] for n in range(MAX_REGISTERS + 1)}), "OVERSIZED"),
-        (unsigned(a=[b"\x01" * 32] * (MAX_EVENTS + 1)), "OVERSIZED"),
-        (unsigned(a=[b"short"]), "MALFORMED"),
-        (unsigned(**{"Not a name": []}), "MALFORMED"),
+        (unsigned_statement(**{f"r{n:02}": [] for n in range(MAX_REGISTERS + 1)}), "OVERSIZED"),
+        (unsigned_statement(a=[b"\x01" * 32] * (MAX_EVENTS + 1)), "OVERSIZED"),
+        (unsigned_statement(a=[b"short"]), "MALFORMED"),
+        (unsigned_statement(**{"Not a name": []}), "MALFORMED"),
     ],
 )
 def test_limits_are_checked_before_the_signature(said: Statement, reason: str) -> None:
-    assert refusal(said) == reason
+    assert rejection_reason(said) == reason
 
 
 def test_oversized_part_name_or_statement_is_rejected() -> None:
-    named = unsigned(a=[b"\x01" * 32])
+    named = unsigned_statement(a=[b"\x01" * 32])
     named.registers[0].events[0].name = "x" * 257
-    assert refusal(named) == "MALFORMED"
-    large = unsigned(a=[b"\x01" * 32] * 1000)
+    assert rejection_reason(named) == "MALFORMED"
+    large = unsigned_statement(a=[b"\x01" * 32] * 1000)
     for event in large.registers[0].events:
         event.name = "x" * 200
-    assert refusal(large) == "OVERSIZED"
+    assert rejection_reason(large) == "OVERSIZED"
 
 
 def test_registers_must_be_unique_sorted_and_consistent_with_their_parts() -> None:
-    twice = unsigned(a=[])
+    twice = unsigned_statement(a=[])
     twice.registers.add(name="a", value=bytes(32))
-    assert refusal(signed(twice)) == "MALFORMED"
-    turned = unsigned(b=[])
+    assert rejection_reason(sign_statement(twice)) == "MALFORMED"
+    turned = unsigned_statement(b=[])
     turned.registers.add(name="a", value=bytes(32))
-    assert refusal(signed(turned)) == "MALFORMED"
-    chosen = unsigned(a=[b"\x01" * 32])
+    assert rejection_reason(sign_statement(turned)) == "MALFORMED"
+    chosen = unsigned_statement(a=[b"\x01" * 32])
     chosen.registers[0].value = b"\x42" * 32
-    assert refusal(signed(chosen)) == "PARTS_CONTRADICT"
+    assert rejection_reason(sign_statement(chosen)) == "PARTS_CONTRADICT"
 
 
 def test_mutated_statement_never_verifies_with_different_content() -> None:
     chance = random.Random(11)
-    whole = signed(unsigned(a=[b"\x01" * 32], b=[b"\x02" * 32] * 3)).SerializeToString()
+    whole = sign_statement(unsigned_statement(a=[b"\x01" * 32], b=[b"\x02" * 32] * 3)).SerializeToString()
     original = verify_statement(Statement.FromString(whole), SPEAKER, VERIFIER)
     refused = 0
     for _ in range(2_000):

@@ -9,7 +9,13 @@ from controller.fleet.attestation.baseline import Baseline
 from controller.fleet.attestation.policy import accept_measurements, appraise, find_forbidden_registers
 from controller.fleet.attestation.states import AttestationEvidence
 from souverix.v1 import attestation_pb2
-from tests.unit.controller.fleet.attestation.attestations import KEY, OTHER_KEY, expected, said, value
+from tests.unit.controller.fleet.attestation.attestations import (
+    KEY,
+    OTHER_KEY,
+    build_expectation,
+    build_statement,
+    register_value,
+)
 
 MISSING = attestation_pb2.FINDING_REASON_MISSING
 NOT_ALLOWED = attestation_pb2.FINDING_REASON_NOT_ALLOWED
@@ -41,9 +47,9 @@ def test_single_register_is_appraised_as_specified() -> None:
 
 def judge_register(measured: int | None, allowed: set[int] | None, pinned: bool, baseline: int | None) -> None:
     registers = {"r": measured} if measured is not None else {}
-    statement = said(KEY, **registers)
-    demands = expected(*(["r"] if pinned else []), rules={"r": allowed} if allowed is not None else {})
-    held = Baseline({"r": value(baseline)} if baseline is not None else {}, KEY)
+    statement = build_statement(KEY, **registers)
+    demands = build_expectation(*(["r"] if pinned else []), rules={"r": allowed} if allowed is not None else {})
+    held = Baseline({"r": register_value(baseline)} if baseline is not None else {}, KEY)
     verdict = appraise(statement, demands, held)
     wrong = wrong_by_definition(measured, allowed, pinned=pinned, baseline=baseline)
     assert [finding.reason for finding in verdict.findings] == ([wrong] if wrong else [])
@@ -64,56 +70,61 @@ def test_random_fleet_fails_on_exactly_the_mismatched_registers() -> None:
         names = [f"r{number}" for number in range(chance.randrange(1, 8))]
         pinned = {name: chance.randrange(4) for name in names}
         measured = {name: chance.randrange(4) for name in names if chance.random() < 0.9}
-        baseline = Baseline({name: value(number) for name, number in pinned.items()}, KEY)
-        verdict = appraise(said(KEY, **measured), expected(*names), baseline)
+        baseline = Baseline({name: register_value(number) for name, number in pinned.items()}, KEY)
+        verdict = appraise(build_statement(KEY, **measured), build_expectation(*names), baseline)
         differing = sorted(n for n in names if measured.get(n) != pinned[n])
         assert [finding.register for finding in verdict.findings] == differing
         assert (verdict.evidence is AttestationEvidence.HOLDS) == (not differing)
 
 
 def test_rules_at_every_level_must_pass() -> None:
-    demands = expected(rules={"r": {1, 2}})
+    demands = build_expectation(rules={"r": {1, 2}})
     stricter = demands.__class__(
-        (*demands.rules, ("r", frozenset({value(2)}))),
+        (*demands.rules, ("r", frozenset({register_value(2)}))),
         demands.pinned,
         demands.interval_ms,
         demands.max_age_ms,
         demands.on_failure,
     )
-    assert appraise(said(r=1), demands, Baseline()).evidence is AttestationEvidence.HOLDS
-    assert appraise(said(r=1), stricter, Baseline()).evidence is AttestationEvidence.CONTRADICTS
-    assert appraise(said(r=2), stricter, Baseline()).evidence is AttestationEvidence.HOLDS
+    assert appraise(build_statement(r=1), demands, Baseline()).evidence is AttestationEvidence.HOLDS
+    assert appraise(build_statement(r=1), stricter, Baseline()).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(build_statement(r=2), stricter, Baseline()).evidence is AttestationEvidence.HOLDS
 
 
 def test_first_key_is_pinned_on_success_and_a_different_key_fails() -> None:
-    first = appraise(said(r=1), expected("r"), Baseline())
-    assert first.new_baseline == Baseline({"r": value(1)}, KEY)
-    failed = appraise(said(r=2), expected(rules={"r": {1}}), Baseline())
+    first = appraise(build_statement(r=1), build_expectation("r"), Baseline())
+    assert first.new_baseline == Baseline({"r": register_value(1)}, KEY)
+    failed = appraise(build_statement(r=2), build_expectation(rules={"r": {1}}), Baseline())
     assert failed.new_baseline is None
-    other = appraise(said(OTHER_KEY, r=1), expected("r"), Baseline({"r": value(1)}, KEY))
+    other = appraise(build_statement(OTHER_KEY, r=1), build_expectation("r"), Baseline({"r": register_value(1)}, KEY))
     reason = attestation_pb2.FINDING_REASON_OTHER_KEY
     assert [(finding.register, finding.reason) for finding in other.findings] == [("key", reason)]
 
 
 def test_key_is_pinned_again_after_a_reset_and_registers_stay_pinned() -> None:
-    held = Baseline({"r": value(1)}, b"")
-    assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline({"r": value(1)}, OTHER_KEY)
-    assert appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence is AttestationEvidence.CONTRADICTS
+    held = Baseline({"r": register_value(1)}, b"")
+    assert appraise(build_statement(OTHER_KEY, r=1), build_expectation("r"), held).new_baseline == Baseline(
+        {"r": register_value(1)}, OTHER_KEY
+    )
+    assert (
+        appraise(build_statement(OTHER_KEY, r=2), build_expectation("r"), held).evidence
+        is AttestationEvidence.CONTRADICTS
+    )
 
 
 def test_newly_pinned_register_takes_its_value_from_the_next_statement() -> None:
-    held = Baseline({"r": value(1)}, KEY)
-    assert appraise(said(r=1, s=5), expected("r", "s"), held).new_baseline == Baseline(
-        {"r": value(1), "s": value(5)}, KEY
+    held = Baseline({"r": register_value(1)}, KEY)
+    assert appraise(build_statement(r=1, s=5), build_expectation("r", "s"), held).new_baseline == Baseline(
+        {"r": register_value(1), "s": register_value(5)}, KEY
     )
 
 
 def test_accepted_measurements_are_pinned_and_cannot_bypass_rules() -> None:
-    registers = {"r": value(2), "s": value(9)}
-    held = Baseline({"r": value(1), "old": value(3)}, KEY)
-    assert accept_measurements(registers, OTHER_KEY, expected("r"), held) == Baseline(
-        {"old": value(3), "r": value(2)}, OTHER_KEY
+    registers = {"r": register_value(2), "s": register_value(9)}
+    held = Baseline({"r": register_value(1), "old": register_value(3)}, KEY)
+    assert accept_measurements(registers, OTHER_KEY, build_expectation("r"), held) == Baseline(
+        {"old": register_value(3), "r": register_value(2)}, OTHER_KEY
     )
-    assert find_forbidden_registers(registers, expected("r", rules={"s": {1}})) == ["s"]
-    assert find_forbidden_registers(registers, expected("absent")) == ["absent"]
-    assert find_forbidden_registers(registers, expected("r")) == []
+    assert find_forbidden_registers(registers, build_expectation("r", rules={"s": {1}})) == ["s"]
+    assert find_forbidden_registers(registers, build_expectation("absent")) == ["absent"]
+    assert find_forbidden_registers(registers, build_expectation("r")) == []

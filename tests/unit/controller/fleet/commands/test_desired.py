@@ -41,7 +41,7 @@ def policy(controller: MemoryController, name: str, version: str, **configuratio
     controller.submit(lambda p: write_policy(p, ROOT, name, spec, principal="user:test"))
 
 
-def sent(controller: MemoryController) -> action_pb2.ResolvedConfig:
+def resolved_config(controller: MemoryController) -> action_pb2.ResolvedConfig:
     return DesiredStates(controller.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply
 
 
@@ -60,7 +60,7 @@ def evaluate(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, stat
 def test_a_policys_configuration_is_sent_with_the_policy() -> None:
     root = root_controller()
     policy(root, "base", "v2.1", log="debug")
-    apply = sent(root)
+    apply = resolved_config(root)
     assert (apply.policy, apply.policy_version) == ("base", "v2.1")
     assert apply.components[APP].document["log"] == "debug"
 
@@ -70,7 +70,7 @@ def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
     policy(root, "base", "v2.1", log="debug")
     own = node_pb2.DesiredState(components=app("", {"log": "info"}), policy="base")
     write(root, "nodes/n1", desired_state=own)
-    apply = sent(root)
+    apply = resolved_config(root)
     assert apply.policy == "base"
     assert apply.components[APP].document["log"] == "info"
 
@@ -78,7 +78,7 @@ def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
 def test_policy_without_configuration_sends_only_its_name() -> None:
     root = root_controller()
     policy(root, "base", "v3")
-    apply = sent(root)
+    apply = resolved_config(root)
     assert not apply.components
     assert (apply.policy, apply.policy_version) == ("base", "v3")
 
@@ -114,15 +114,17 @@ def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -
 def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
-    assert sent(root).components[APP] == action_pb2.ResolvedComponent(target_version="1.4.7", spec_digest=SPEC_DIGEST)
+    assert resolved_config(root).components[APP] == action_pb2.ResolvedComponent(
+        target_version="1.4.7", spec_digest=SPEC_DIGEST
+    )
     spec = artifact_pb2.ArtifactSpec(component=APP, version="1.4.7", digest=f"sha256:{'0' * 64}")
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
     expected = action_pb2.ResolvedComponent(target_version="1.4.7", payload_digest=spec.digest, spec_digest=SPEC_DIGEST)
     expected.release.digest = expected.release.content.digest = spec.digest
-    assert sent(root).components[APP] == expected
+    assert resolved_config(root).components[APP] == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
-    assert not sent(root).components
+    assert not resolved_config(root).components
 
 
 def test_drift_is_repaired_only_with_drift_correction() -> None:
@@ -161,7 +163,7 @@ def test_other_components_include_the_content_for_their_versions() -> None:
     write(root, "nodes/n1", desired_state=desired)
     spec = artifact_pb2.ArtifactSpec(component="agent", version="1.5", digest=f"sha256:{'0' * 64}")
     evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED)
-    apply = sent(root)
+    apply = resolved_config(root)
     assert (apply.components[APP].target_version, apply.components[APP].payload_digest) == ("1.5", "")
     agent = apply.components["agent"]
     assert (agent.target_version, agent.payload_digest) == ("1.5", spec.digest)

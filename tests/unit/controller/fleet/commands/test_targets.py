@@ -11,7 +11,7 @@ from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 
 def create(controller: MemoryController, domain: str, *nodes: str, exists: bool = True) -> None:
@@ -30,7 +30,7 @@ def create(controller: MemoryController, domain: str, *nodes: str, exists: bool 
 def root() -> MemoryController:
     """global, with the zone edge-a1 of another controller, and a cluster of that zone without one."""
     root = root_controller()
-    controller_below(root, "edge-a1-control", "edge-a1")
+    child_controller(root, "edge-a1-control", "edge-a1")
     root.declare("cluster-1", "edge-a1")
     create(root, ROOT, "n0")
     create(root, "edge-a1", "n1", "n2")
@@ -47,7 +47,7 @@ def within(domain: str, *, subtree: bool = False) -> command_pb2.Targets:
     return command_pb2.Targets(domain=domain, include_subtree=subtree)
 
 
-def asking(**fields: object) -> command_pb2.IssueCommandRequest:
+def command_request(**fields: object) -> command_pb2.IssueCommandRequest:
     action = command_pb2.Action(ping=command_pb2.Ping())
     return command_pb2.IssueCommandRequest(**{"action": action, **fields})  # type: ignore[arg-type]
 
@@ -109,7 +109,7 @@ def test_command_id_is_determined_by_request_and_principal() -> None:
 
 
 def test_each_domain_gets_its_own_targets_and_the_total_count() -> None:
-    facts = build_command_facts(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
+    facts = build_command_facts(command_request(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
     assert [list(f.nodes) for f in facts.values()] == [["n1", "n2"], ["n3"]]
     assert {f.target_count for f in facts.values()} == {3}
     assert facts["a"].semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
@@ -124,7 +124,7 @@ def test_command_too_large_for_a_commit_is_rejected() -> None:
     )
     many = {f"d{i}": ("n1",) for i in range(MAX_COMMAND_BYTES // 60_000 + 1)}
     with pytest.raises(InvalidWrite, match="split the targets"):
-        build_command_facts(asking(action=action), "c1", many, "me", START_MS)
+        build_command_facts(command_request(action=action), "c1", many, "me", START_MS)
     long_ids = tuple(f"n{i:062d}" for i in range(5_000))
     with pytest.raises(InvalidWrite, match="split the targets"):
-        build_command_facts(asking(), "c1", {"a": long_ids}, "me", START_MS)
+        build_command_facts(command_request(), "c1", {"a": long_ids}, "me", START_MS)

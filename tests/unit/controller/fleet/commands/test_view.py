@@ -10,7 +10,7 @@ from controller.fleet.commands.messages import build_command_view, delivery_to_m
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 
@@ -35,7 +35,7 @@ def cancel(controller: MemoryController, domain: str, reason: str, principal: st
     controller.submit(lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, asked, principal=principal))
 
 
-def seen(controller: MemoryController) -> command_pb2.Command:
+def command_view(controller: MemoryController) -> command_pb2.Command:
     view = build_command_view(controller.state, "c1")
     assert view is not None
     return view
@@ -52,36 +52,36 @@ def test_unknown_command_has_no_view(root: MemoryController) -> None:
 
 def test_cancellation_shows_its_reason_author_and_time(root: MemoryController) -> None:
     issue(root, **{ROOT: ("n0",)})
-    assert not seen(root).cancel_requested
-    assert not seen(root).HasField("cancel_time")
+    assert not command_view(root).cancel_requested
+    assert not command_view(root).HasField("cancel_time")
     root.now_ms += 5_000
     cancel(root, ROOT, "wrong zone", "user:b")
-    assert told_of_cancel(seen(root)) == (True, "wrong zone", "user:b", START_MS + 5_000)
-    assert seen(root).principal == "user:a"
+    assert told_of_cancel(command_view(root)) == (True, "wrong zone", "user:b", START_MS + 5_000)
+    assert command_view(root).principal == "user:a"
 
 
 def test_earliest_cancellation_across_domains_is_shown(root: MemoryController) -> None:
-    zone = controller_below(root, ZONE + "-control", ZONE)
+    zone = child_controller(root, ZONE + "-control", ZONE)
     issue(root, **{ROOT: ("n0",), "edge_a1": ("n1",)})
     zone.receive_from(root)
     zone.now_ms = START_MS + 1_000
     cancel(zone, ZONE, "the zone is being rewired", "user:zone")
     root.now_ms = START_MS + 2_000
     cancel(root, ROOT, "", "user:root")
-    assert told_of_cancel(seen(root)) == (True, "", "user:root", START_MS + 2_000)
+    assert told_of_cancel(command_view(root)) == (True, "", "user:root", START_MS + 2_000)
     root.receive_from(zone)
     told = (True, "the zone is being rewired", "user:zone", START_MS + 1_000)
-    assert told_of_cancel(seen(root)) == told
+    assert told_of_cancel(command_view(root)) == told
 
 
 def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
     issue(root, **{ROOT: ("n0",)})
-    etags = {seen(root).etag}
+    etags = {command_view(root).etag}
     cancel(root, ROOT, "", "user:a")
-    etags.add(seen(root).etag)
+    etags.add(command_view(root).etag)
     sent = delivery_to_message(Delivery(DeliveryTarget(ROOT, "c1", "n0"), DeliveryState.DISPATCHED))
     root.submit(lambda p: p.write(ROOT, "commands/c1/n0", DELIVERY, sent, principal="c"))
-    etags.add(seen(root).etag)
+    etags.add(command_view(root).etag)
     assert len(etags) == 3
 
 
@@ -91,4 +91,4 @@ def test_unknown_delivery_state_counts_as_pending(root: MemoryController, state:
     delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
     key = get_delivery_key(DeliveryTarget(ROOT, "c1", "n0"))
     root.submit(lambda p: p.write(*key, delivery, principal="controller:a"))
-    assert (seen(root).deliveries.pending, seen(root).done) == (1, False)
+    assert (command_view(root).deliveries.pending, command_view(root).done) == (1, False)

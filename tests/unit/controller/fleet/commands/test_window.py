@@ -142,7 +142,7 @@ _HAPPENINGS = st.lists(
 Happening = tuple[str, tuple[str, ...], int | None]
 
 
-def played(happenings: list[Happening], places: int) -> Zone:
+def run_history(happenings: list[Happening], places: int) -> Zone:
     """Plays the happenings, each followed by some time. Then all nodes connect, and answer what they have got."""
     with patch.object(window, "MAX_SLOTS", places), patch.object(deliverer, "MAX_WORK_PER_TICK", places):
         zone = Zone(6)
@@ -183,7 +183,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
 @given(_HAPPENINGS, st.sampled_from([1, 2, 5, MAX_SLOTS]))
 @example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
 def test_delivery_guarantees_hold_for_any_window_size(happenings: list[Happening], places: int) -> None:
-    zone = played(happenings, places)
+    zone = run_history(happenings, places)
     links, first_sends = defaultdict(list), defaultdict(list)
     for send in zone.sends:
         links[send.target].append(send.link_id)
@@ -207,5 +207,5 @@ def test_delivery_guarantees_hold_for_any_window_size(happenings: list[Happening
 @given(_HAPPENINGS)
 def test_window_does_not_change_the_outcome_of_repeatable_commands(happenings: list[Happening]) -> None:
     uncancelled = [each for each in happenings if each[0] not in ("once", "cancel")]
-    narrow, unlimited = (played(uncancelled, places).log for places in (2, 10**9))
+    narrow, unlimited = (run_history(uncancelled, places).log for places in (2, 10**9))
     assert {t: d.state for t, d in narrow.items()} == {t: d.state for t, d in unlimited.items()}

@@ -53,13 +53,13 @@ def test_state_values_match_the_wire_format() -> None:
     }
 
 
-def watched(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks:
+def restore_links(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks:
     links = PeerLinks()
     links.restore(CHILD, state, heard_s, 0.0)
     return links
 
 
-def linked(links: PeerLinks, now_s: float, *, in_sync: bool = True) -> PeerChange | None:
+def record_contact(links: PeerLinks, now_s: float, *, in_sync: bool = True) -> PeerChange | None:
     return links.update(CHILD, PeerContact(now_s, in_sync), LIMIT_S, now_s)
 
 
@@ -68,8 +68,8 @@ def gone(links: PeerLinks, now_s: float) -> PeerChange | None:
 
 
 def test_lost_link_is_down_since_its_last_contact() -> None:
-    links = watched()
-    assert linked(links, 1.0) is None
+    links = restore_links()
+    assert record_contact(links, 1.0) is None
     assert gone(links, 2.0) is None
     assert gone(links, 11.9) is None
     change = gone(links, 12.0)
@@ -80,7 +80,7 @@ def test_lost_link_is_down_since_its_last_contact() -> None:
 
 
 def test_session_that_ended_between_polls_is_also_reported_as_lost() -> None:
-    links = watched(heard_s=None)
+    links = restore_links(heard_s=None)
     assert gone(links, 1.0) is None
     assert links.update(CHILD, PeerContact(1.5, None), LIMIT_S, 2.0) is None
     change = links.update(CHILD, PeerContact(1.5, None), LIMIT_S, 11.0)
@@ -89,33 +89,33 @@ def test_session_that_ended_between_polls_is_also_reported_as_lost() -> None:
 
 
 def test_short_interruption_is_not_recorded() -> None:
-    links = watched()
+    links = restore_links()
     assert gone(links, 1.0) is None
-    assert linked(links, 9.0) is None
+    assert record_contact(links, 9.0) is None
     assert gone(links, 12.0) is None
     assert gone(links, 21.9) is None
 
 
 def test_link_is_up_again_once_its_backlog_has_arrived() -> None:
-    links = watched(DOWN)
-    assert linked(links, 1.0, in_sync=False) is None
-    change = linked(links, 2.0, in_sync=True)
+    links = restore_links(DOWN)
+    assert record_contact(links, 1.0, in_sync=False) is None
+    change = record_contact(links, 2.0, in_sync=True)
     assert change is not None
     assert (change.state, change.reason) == (UP, "connection_detected")
 
 
 def test_a_link_that_is_never_idle_is_up_after_a_while() -> None:
-    links = watched(DOWN)
-    assert linked(links, 1.0, in_sync=False) is None
-    assert linked(links, 10.9, in_sync=False) is None
-    change = linked(links, 11.0, in_sync=False)
+    links = restore_links(DOWN)
+    assert record_contact(links, 1.0, in_sync=False) is None
+    assert record_contact(links, 10.9, in_sync=False) is None
+    change = record_contact(links, 11.0, in_sync=False)
     assert change is not None
     assert change.state is UP
 
 
 def test_brief_connection_updates_the_last_contact_of_a_down_link() -> None:
-    links = watched(DOWN)
-    assert linked(links, 20.0, in_sync=False) is None
+    links = restore_links(DOWN)
+    assert record_contact(links, 20.0, in_sync=False) is None
     assert gone(links, 21.0) is None
     change = gone(links, 31.0)
     assert change is not None
@@ -124,50 +124,50 @@ def test_brief_connection_updates_the_last_contact_of_a_down_link() -> None:
 
 
 def test_peer_that_never_connected_is_not_reported_as_lost() -> None:
-    links = watched(heard_s=None)
+    links = restore_links(heard_s=None)
     assert gone(links, 1.0) is None
     assert gone(links, 100.0) is None
 
 
 def test_stalled_process_starts_the_grace_period_when_it_resumes() -> None:
-    links = watched()
-    assert linked(links, 1.0) is None
+    links = restore_links()
+    assert record_contact(links, 1.0) is None
     assert gone(links, 500.0) is None
     assert gone(links, 510.0) is not None
 
 
 def test_flapping_is_rate_limited_and_the_final_state_is_always_recorded() -> None:
-    links = watched()
+    links = restore_links()
     now_s, records = 0.0, []
     for _ in range(100):
         for _ in range(12):
             now_s += 1.0
             records.append(gone(links, now_s))
         now_s += 1.0
-        records.append(linked(links, now_s))
+        records.append(record_contact(links, now_s))
     told = [record for record in records if record is not None]
     assert len(told) <= RECORDS_BURST + 2 * (now_s / 30 + 1)
     last = told[-1].state
     for _ in range(60):
         now_s += 1.0
-        change = linked(links, now_s)
+        change = record_contact(links, now_s)
         last = change.state if change is not None else last
     assert last is UP
 
 
 def test_rate_limit_never_delays_the_loss_of_a_link_that_is_recorded_as_up() -> None:
-    links, now_s, state = watched(), 0.0, UP
+    links, now_s, state = restore_links(), 0.0, UP
     for _ in range(100):
         for _ in range(12):
             now_s += 1.0
             state = change.state if (change := gone(links, now_s)) else state
         assert state is not UP
         now_s += 1.0
-        state = change.state if (change := linked(links, now_s)) else state
+        state = change.state if (change := record_contact(links, now_s)) else state
 
 
 def test_periodic_link_is_recorded_once_per_sync_and_is_down_when_overdue() -> None:
-    links, changes = watched(), []
+    links, changes = restore_links(), []
     for now_s in range(3000):
         synced_s = min(now_s // 900, 1) * 900.0
         contact = PeerContact(synced_s, None, NextSync.after(900.0, synced_s))
@@ -187,28 +187,28 @@ def test_sync_missed_during_local_downtime_gets_a_grace_period_after_startup() -
     assert [s for s in range(300) if links.update(CHILD, contact, LIMIT_S, s)] == [120]
 
 
-def draining(links: PeerLinks, now_s: float) -> PeerChange | None:
+def record_contact_with_backlog(links: PeerLinks, now_s: float) -> PeerChange | None:
     return links.update(CHILD, PeerContact(now_s, in_sync=False, has_backlog=True), LIMIT_S, now_s)
 
 
 def test_a_link_is_not_up_while_the_backlog_of_its_outage_arrives() -> None:
-    links = watched(DOWN)
-    assert [draining(links, now_s) for now_s in (100.0, 111.0, 900.0)] == [None] * 3
-    change = linked(links, 901.0, in_sync=False)
+    links = restore_links(DOWN)
+    assert [record_contact_with_backlog(links, now_s) for now_s in (100.0, 111.0, 900.0)] == [None] * 3
+    change = record_contact(links, 901.0, in_sync=False)
     assert change is not None
     assert change.state is UP
 
 
 def test_connection_that_leaves_a_backlog_does_not_advance_freshness() -> None:
-    links = watched(DOWN)
-    draining(links, 100.0)
+    links = restore_links(DOWN)
+    record_contact_with_backlog(links, 100.0)
     for now_s in (101.0, 200.0):
         assert links.update(CHILD, PeerContact(100.5, None), LIMIT_S, now_s) is None
 
 
 def test_periodic_sync_with_a_backlog_is_recorded_with_its_end_time() -> None:
-    links = watched(SCHEDULED)
-    draining(links, 100.0)
+    links = restore_links(SCHEDULED)
+    record_contact_with_backlog(links, 100.0)
     change = links.update(CHILD, PeerContact(100.5, None, NextSync.after(900, 100.5)), LIMIT_S, 101.0)
     assert change is not None
     assert (change.state, change.heard_s) == (SCHEDULED, 100.5)

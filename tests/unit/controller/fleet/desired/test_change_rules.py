@@ -73,14 +73,14 @@ def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
     controller.submit(decide)
 
 
-def judged(controller: MemoryController, now: str) -> ChangeVerdict:
+def change_verdict(controller: MemoryController, now: str) -> ChangeVerdict:
     effective = effective_state(controller.state, ROOT, "nodes/n1")
     return check_change_allowed(controller.state, ROOT, "nodes/n1", effective, ms(now))
 
 
 def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
     root = root_controller()
-    assert judged(root, "01T00:00") == ChangeVerdict((), None)
+    assert change_verdict(root, "01T00:00") == ChangeVerdict((), None)
     of_domain = node_pb2.Constraints(maintenance_window="Sun 02:00-04:00", requires_online=True)
     write(root, f"domains/{ROOT}", domain_spec=domain_pb2.DomainSpec(constraints=of_domain))
     own = node_pb2.Constraints(maintenance_window="03:00-05:00", min_battery_pct=50)
@@ -89,14 +89,14 @@ def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
         f"domains/{ROOT} allows changes only during Sun 02:00-04:00",
         "nodes/n1 allows changes only during 03:00-05:00",
     )
-    assert judged(root, "01T00:00") == ChangeVerdict(closed, ms("01T03:00"))
-    assert judged(root, "01T03:00") == ChangeVerdict((), ms("01T03:50"))
+    assert change_verdict(root, "01T00:00") == ChangeVerdict(closed, ms("01T03:00"))
+    assert change_verdict(root, "01T03:00") == ChangeVerdict((), ms("01T03:50"))
     late = ("an update takes about 10 minutes and would not finish within the allowed period",)
-    assert judged(root, "01T03:55") == ChangeVerdict(late, ms("08T03:00"))
+    assert change_verdict(root, "01T03:55") == ChangeVerdict(late, ms("08T03:00"))
     low = node_pb2.ActualState(runtime=node_pb2.RuntimeState(battery_pct=20))
     write(root, "nodes/n1", actual_state=low, link_state=connectivity_pb2.LinkState())
     unmet = ("the battery is at 20%, but a change requires 50%", "the node is not LIVE")
-    assert judged(root, "01T03:00") == ChangeVerdict(unmet, None)
+    assert change_verdict(root, "01T03:00") == ChangeVerdict(unmet, None)
 
 
 def test_typical_duration_is_based_on_successful_updates() -> None:

@@ -6,7 +6,7 @@ from controller.fleet.desired.effective import EffectiveState, effective_state, 
 from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
-from tests.support.builders.components import app, app_of
+from tests.support.builders.components import app, declared_app
 from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
 
 NODE = "nodes/n1"
@@ -50,7 +50,7 @@ def test_nearer_policy_overrides_and_farther_policy_supplies_defaults(tree: Memo
 
     state = effective(tree)
 
-    assert app_of(state.desired).target_version == "v2"
+    assert declared_app(state.desired).target_version == "v2"
     assert state.desired.constraints.requires_online
     assert state.decided_by == {
         "components.app.target_version": "domains/region-a/policies/base",
@@ -63,7 +63,7 @@ def test_enforced_upstream_policy_overrides_downstream_policies_and_the_node(tre
     put_policy(tree, "region-a", components=app("v2"), enforced=True)
     declare(tree, components=app("v3"))
 
-    assert app_of(effective(tree).desired).target_version == "v1"
+    assert declared_app(effective(tree).desired).target_version == "v1"
 
 
 def test_nodes_own_declaration_is_the_nearest_level(tree: MemoryController) -> None:
@@ -72,17 +72,17 @@ def test_nodes_own_declaration_is_the_nearest_level(tree: MemoryController) -> N
 
     state = effective(tree)
 
-    assert app_of(state.desired).target_version == "v3"
+    assert declared_app(state.desired).target_version == "v3"
     assert state.decided_by == {"components.app.target_version": NODE}
 
 
 def test_policy_applies_to_nodes_with_all_its_tags(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components=app("v1"), tags=["x", "y"])
     tag(tree, "x")
-    assert app_of(effective(tree).desired).target_version == ""
+    assert declared_app(effective(tree).desired).target_version == ""
 
     tag(tree, "x", "y", "z")
-    assert app_of(effective(tree).desired).target_version == "v1"
+    assert declared_app(effective(tree).desired).target_version == "v1"
 
 
 def test_referenced_policy_resolves_to_the_nearest_and_excludes_unenforced_ones(tree: MemoryController) -> None:
@@ -94,7 +94,7 @@ def test_referenced_policy_resolves_to_the_nearest_and_excludes_unenforced_ones(
 
     state = effective(tree)
 
-    assert app_of(state.desired).target_version == "v2"
+    assert declared_app(state.desired).target_version == "v2"
     assert state.desired.constraints.min_battery_pct == 30
 
 
@@ -110,7 +110,7 @@ def test_configurations_merge_by_default(tree: MemoryController, mode: str, keys
     put_policy(tree, ROOT, components=app("", {"a": 1}))
     declare(tree, components=app("", {"b": 2}), configuration_mode=f"CONFIGURATION_MODE_{mode}")
 
-    assert set(app_of(effective(tree).desired).configuration) == set(keys)
+    assert set(declared_app(effective(tree).desired).configuration) == set(keys)
 
 
 # Policies of one domain.
@@ -120,11 +120,11 @@ def test_names_break_priority_ties_regardless_of_write_order(tree: MemoryControl
     put_policy(tree, "edge-a1", "zz", components=app("v1"))
     tree.now_ms += 1000
     put_policy(tree, "edge-a1", "aa", components=app("v2"))
-    assert app_of(effective(tree).desired).target_version == "v1"
+    assert declared_app(effective(tree).desired).target_version == "v1"
     tree.now_ms += 1000
     put_policy(tree, "edge-a1", "zz", components=app("v3"))
     state = effective(tree)
-    assert app_of(state.desired).target_version == "v3"
+    assert declared_app(state.desired).target_version == "v3"
     assert get_policy_to_follow(state) == state.policies[-1]
 
 
@@ -143,9 +143,9 @@ def test_priority_takes_precedence_over_name(tree: MemoryController) -> None:
     put_policy(tree, "edge-a1", "a", components=app("v1"), priority=5)
     tree.now_ms += 1000
     put_policy(tree, "edge-a1", "aa", components=app("v2"))
-    assert app_of(effective(tree).desired).target_version == "v1"
+    assert declared_app(effective(tree).desired).target_version == "v1"
     put_policy(tree, "region-a", "far", components=app("v9"), priority=9)
-    assert app_of(effective(tree).desired).target_version == "v1"
+    assert declared_app(effective(tree).desired).target_version == "v1"
 
 
 def test_priority_and_name_also_order_enforced_policies(tree: MemoryController) -> None:
@@ -154,7 +154,7 @@ def test_priority_and_name_also_order_enforced_policies(tree: MemoryController) 
         tree.now_ms += 1000
     put_policy(tree, ROOT, "d", components=app("v4"), priority=9)
     state = effective(tree)
-    assert app_of(state.desired).target_version == "v2"
+    assert declared_app(state.desired).target_version == "v2"
     assert get_policy_to_follow(state) == state.policies[0]
 
 
@@ -190,7 +190,7 @@ def test_enforced_version_applies_only_to_its_component(tree: MemoryController) 
     state = effective(tree)
 
     assert state.desired.components["agent"] == agent("1.4", log="info")["agent"]
-    assert app_of(state.desired).target_version == "2.0"
+    assert declared_app(state.desired).target_version == "2.0"
 
 
 @pytest.mark.parametrize("enforced", [False, True])

@@ -24,7 +24,7 @@ from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 T0_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000
@@ -135,7 +135,7 @@ def test_unbound_token_admits_only_new_nodes(zone: Zone, aspect: Aspect) -> None
 
 
 def test_unbound_token_cannot_claim_a_node_of_a_subdomain(zone: Zone) -> None:
-    region = controller_below(zone.controller, "region-a-control", "region-a")
+    region = child_controller(zone.controller, "region-a-control", "region-a")
     home = facts_pb2.Placement(domain="region-a", epoch=1)
     seen = node_pb2.ActualState()
     for aspect, body in ((PLACEMENT, home), (ACTUAL_STATE, seen)):

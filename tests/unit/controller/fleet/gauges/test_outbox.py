@@ -34,7 +34,7 @@ from federation.events.identifiers import Aspect, Key, Lane
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
-from tests.support.fakes.federation_fixture import START_MS, controller_below, root_controller
+from tests.support.fakes.federation_fixture import START_MS, child_controller, root_controller
 
 ZONE, NODE = "zone", "nodes/n"
 HOUR_MS = 3_600_000
@@ -45,7 +45,7 @@ class Zone:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.controller = controller_below(self.root, "zone-control", ZONE)
+        self.controller = child_controller(self.root, "zone-control", ZONE)
         self.outbox = GaugeOutbox(self.controller.state, HOUR_MS / 1000)
         self._sequence = 0
         self.write(NODE, EXISTENCE, exists=True)

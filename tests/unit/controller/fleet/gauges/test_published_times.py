@@ -9,8 +9,8 @@ from federation.events.clock import hlc_to_ms
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.v1.node_pb2 import ActualState
-from tests.unit.federation.sealed_tree import ZONE, Tree
-from tests.unit.federation.session_wire import connected
+from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
+from tests.unit.federation.session_wire import connect_and_sync
 
 
 def hold_report(proposal: Proposal) -> None:
@@ -20,7 +20,7 @@ def hold_report(proposal: Proposal) -> None:
 
 
 def test_a_backlog_that_ends_with_old_gauges_dates_from_its_newest_event() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     zone, region = tree.zone, tree.region
     zone.submit(hold_report)
     zone.now_ms += 1_800_000
@@ -28,7 +28,7 @@ def test_a_backlog_that_ends_with_old_gauges_dates_from_its_newest_event() -> No
     zone.submit(lambda p: publish_reports(p, [(ZONE, "nodes/n1")]))
     region.now_ms = zone.now_ms + 60_000
 
-    connected(zone, region)
+    connect_and_sync(zone, region)
 
     assert ACTUAL_STATE.read(region.state, ZONE, "nodes/n2") is not None
     assert find_last_write_ms(region.state, zone.name, region.now_ms) == hlc_to_ms(newest.stamp)

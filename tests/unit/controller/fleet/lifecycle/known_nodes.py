@@ -14,7 +14,7 @@ OK = node_pb2.RUNTIME_HEALTH_OK
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
 
 
-def known(
+def node_records(
     stage: LifecycleStage,
     mode: Any = Mode.LIVE,
     health: Any = OK,

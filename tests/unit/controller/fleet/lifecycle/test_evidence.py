@@ -21,7 +21,7 @@ from controller.fleet.lifecycle.evidence import (
 )
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, LifecycleTrigger, get_lifecycle_stage
 from souverix.v1 import node_pb2
-from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
+from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, node_records
 
 T = LifecycleTrigger
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
@@ -41,7 +41,7 @@ def lean(facts: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None
 def test_transition_for_every_stage_and_evidence() -> None:
     for case in itertools.product(LifecycleStage, [None, *Mode], HEALTHS):
         stage, mode, health = case
-        facts = known(stage, mode, health, **BY_HEALTH)
+        facts = node_records(stage, mode, health, **BY_HEALTH)
         serves = mode in CURRENT_REPORT_MODES and health in (OK, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
         expected = []
         if stage is LifecycleStage.PROVISIONING and mode in ADMITTED_MODES:
@@ -60,8 +60,8 @@ def test_transition_for_every_stage_and_evidence() -> None:
 
 
 def test_every_automatic_transition_is_in_the_state_machine() -> None:
-    at = get_lifecycle_stage(known(LifecycleStage.PROVISIONING).recorded)
-    for asked in immediate_transitions(known(LifecycleStage.PROVISIONING), Automation()):
+    at = get_lifecycle_stage(node_records(LifecycleStage.PROVISIONING).recorded)
+    for asked in immediate_transitions(node_records(LifecycleStage.PROVISIONING), Automation()):
         at = TRANSITIONS[at, asked.transition].to
     assert at is LifecycleStage.ACTIVE
     assert (LifecycleStage.ACTIVE, T.DEGRADE) in TRANSITIONS
@@ -69,24 +69,24 @@ def test_every_automatic_transition_is_in_the_state_machine() -> None:
 
 
 def test_reasons_describe_the_evidence() -> None:
-    enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
+    enroll, activate = immediate_transitions(node_records(LifecycleStage.PROVISIONING), Automation())
     assert enroll.reason == "agent admitted: LIVE, first_contact"
     assert activate.reason == "agent reported health OK, app 1.2.3"
-    towards = find_pending_transition(known(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
+    towards = find_pending_transition(node_records(LifecycleStage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
     assert towards is not None
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
 
 
 def test_evidence_older_than_the_stage_is_ignored() -> None:
-    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 2, 3))) == []
-    assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
-    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
-    assert lean(known(LifecycleStage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
+    assert at_once(node_records(LifecycleStage.PROVISIONING, stamps=(5, 2, 3))) == []
+    assert at_once(node_records(LifecycleStage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
+    assert lean(node_records(LifecycleStage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
+    assert lean(node_records(LifecycleStage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
 
 
 def test_manually_enrolled_node_is_activated_by_any_report_since_provisioning() -> None:
-    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
-    assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 1))) == []
+    assert at_once(node_records(LifecycleStage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
+    assert at_once(node_records(LifecycleStage.ENROLLED, stamps=(5, 2, 1))) == []
 
 
 @pytest.mark.parametrize(
@@ -98,12 +98,12 @@ def test_manually_enrolled_node_is_activated_by_any_report_since_provisioning() 
     ],
 )
 def test_health_reverses_only_transitions_caused_by_health(decided: dict[str, Any]) -> None:
-    assert lean(known(LifecycleStage.DEGRADED, **decided)) is None
+    assert lean(node_records(LifecycleStage.DEGRADED, **decided)) is None
 
 
 def test_transitions_reserved_for_operators_are_not_automatic() -> None:
-    facts = known(LifecycleStage.PROVISIONING)
+    facts = node_records(LifecycleStage.PROVISIONING)
     assert at_once(facts, enrollment=BY_OPERATOR) == []
     assert at_once(facts, activation=BY_OPERATOR) == [T.ENROLL]
-    assert at_once(known(LifecycleStage.ENROLLED), enrollment=BY_OPERATOR) == [T.ACTIVATE]
-    assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED), health=BY_OPERATOR) is None
+    assert at_once(node_records(LifecycleStage.ENROLLED), enrollment=BY_OPERATOR) == [T.ACTIVATE]
+    assert lean(node_records(LifecycleStage.ACTIVE, health=DEGRADED), health=BY_OPERATOR) is None

@@ -16,15 +16,15 @@ from federation.errors import NotFound, WrongState
 from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
-from tests.support.builders.components import app, app_of
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.components import app, declared_app
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 
 OWNER = "region"
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 
 
-class Site:
+class PolicyEditor:
     """One controller's access to the owner's policy "p"."""
 
     def __init__(self, controller: MemoryController) -> None:
@@ -81,27 +81,27 @@ class Site:
     def is_paused(self, revision: str) -> bool:
         return marks.read_marks(self.controller.state, RolloutId(OWNER, "p", revision), self.domain).is_paused
 
-    def sync(self, other: Site) -> None:
+    def sync(self, other: PolicyEditor) -> None:
         self.controller.receive_from(other.controller)
         other.controller.receive_from(self.controller)
 
 
 @pytest.fixture
-def root() -> Site:
-    return Site(root_controller())
+def root() -> PolicyEditor:
+    return PolicyEditor(root_controller())
 
 
 @pytest.fixture
-def owner(root: Site) -> Site:
+def owner(root: PolicyEditor) -> PolicyEditor:
     """The policy's master-of-record. Its clock is behind, so its concurrent writes are the earlier ones."""
-    site = Site(controller_below(root.controller, "region-control", OWNER))
+    site = PolicyEditor(child_controller(root.controller, "region-control", OWNER))
     root.controller.now_ms += 1000
     return site
 
 
 @pytest.fixture
-def zone(owner: Site) -> Site:
-    site = Site(controller_below(owner.controller, "zone-control", "zone"))
+def zone(owner: PolicyEditor) -> PolicyEditor:
+    site = PolicyEditor(child_controller(owner.controller, "zone-control", "zone"))
     site.controller.now_ms += 1000
     return site
 
@@ -110,12 +110,12 @@ def zone(owner: Site) -> Site:
     "fields",
     [{"tags": ["x"]}, {"priority": 1}, {"enforced": True}, {"strategy": None}, {"strategy": {"needs_approval": True}}],
 )
-def test_changing_the_snapshot_creates_a_revision(owner: Site, fields: dict[str, Any]) -> None:
+def test_changing_the_snapshot_creates_a_revision(owner: PolicyEditor, fields: dict[str, Any]) -> None:
     first = owner.write("1")
     assert [owner.write("1", **fields), first] == owner.order
 
 
-def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(owner: Site) -> None:
+def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(owner: PolicyEditor) -> None:
     stable, aborted = owner.release("1"), owner.write("2")
     owner.control("ABORT")
     assert owner.write("2", strategy={"max_unavailable": 7}, constraints={"min_battery_pct": 9}) == aborted
@@ -123,10 +123,10 @@ def test_other_fields_apply_immediately_and_do_not_restart_an_aborted_rollout(ow
     assert owner.ids("current", "target") == [aborted, stable]
     assert history.strategy.max_unavailable == 7
     spec = history.get_effective_spec(history.revisions[1])
-    assert (app_of(spec).target_version, spec.constraints.min_battery_pct) == ("1", 9)
+    assert (declared_app(spec).target_version, spec.constraints.min_battery_pct) == ("1", 9)
 
 
-def test_deletion_is_staged_and_recreation_continues_the_history(owner: Site) -> None:
+def test_deletion_is_staged_and_recreation_continues_the_history(owner: PolicyEditor) -> None:
     stable, deletion = owner.release("1"), owner.write(None)
     assert owner.history.spec is None
     assert owner.ids("target", "stable") == [deletion, stable]
@@ -134,7 +134,9 @@ def test_deletion_is_staged_and_recreation_continues_the_history(owner: Site) ->
 
 
 @pytest.mark.parametrize("strategy", [LAST_WRITE_WINS, MASTER_WINS])
-def test_the_latest_revision_follows_the_conflict_winner(owner: Site, root: Site, strategy: Any) -> None:
+def test_the_latest_revision_follows_the_conflict_winner(
+    owner: PolicyEditor, root: PolicyEditor, strategy: Any
+) -> None:
     owner.controller.set_strategy(OWNER, strategy)
     base = owner.release("1")
     owner.sync(root)
@@ -147,7 +149,7 @@ def test_the_latest_revision_follows_the_conflict_winner(owner: Site, root: Site
     assert [each.id for each in owner.history.revisions if each.is_loser] == lost
 
 
-def test_a_losing_removal_of_the_strategy_reaches_no_further_node(owner: Site, root: Site) -> None:
+def test_a_losing_removal_of_the_strategy_reaches_no_further_node(owner: PolicyEditor, root: PolicyEditor) -> None:
     owner.controller.set_strategy(OWNER, MASTER_WINS)
     base = owner.release("1")
     owner.sync(root)
@@ -157,7 +159,7 @@ def test_a_losing_removal_of_the_strategy_reaches_no_further_node(owner: Site, r
     assert owner.ids("current", "stable", "baseline") == [winner, base, ""]
 
 
-def test_nodes_keep_a_losing_edit_that_they_already_run(owner: Site, root: Site) -> None:
+def test_nodes_keep_a_losing_edit_that_they_already_run(owner: PolicyEditor, root: PolicyEditor) -> None:
     owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
     owner.release("1")
     owner.sync(root)
@@ -166,7 +168,7 @@ def test_nodes_keep_a_losing_edit_that_they_already_run(owner: Site, root: Site)
     assert owner.ids("current", "baseline") == [winner, loser]
 
 
-def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(owner: Site, root: Site) -> None:
+def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(owner: PolicyEditor, root: PolicyEditor) -> None:
     owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
     base = owner.release("1")
     owner.sync(root)
@@ -178,7 +180,7 @@ def test_an_edit_that_wins_against_a_deletion_is_the_latest_revision(owner: Site
     assert owner.order == [edit, deletion, base]
 
 
-def test_a_winning_edit_of_the_strategy_keeps_its_revision_first(owner: Site, root: Site) -> None:
+def test_a_winning_edit_of_the_strategy_keeps_its_revision_first(owner: PolicyEditor, root: PolicyEditor) -> None:
     owner.controller.set_strategy(OWNER, LAST_WRITE_WINS)
     base = owner.release("1")
     owner.sync(root)
@@ -188,7 +190,7 @@ def test_a_winning_edit_of_the_strategy_keeps_its_revision_first(owner: Site, ro
     assert owner.order == [base, loser]
 
 
-def test_a_resume_does_not_lift_a_concurrent_pause(owner: Site, root: Site) -> None:
+def test_a_resume_does_not_lift_a_concurrent_pause(owner: PolicyEditor, root: PolicyEditor) -> None:
     revision = owner.write("1")
     owner.sync(root)
     root.control("PAUSE")
@@ -200,7 +202,7 @@ def test_a_resume_does_not_lift_a_concurrent_pause(owner: Site, root: Site) -> N
     assert not owner.is_paused(revision)
 
 
-def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None:
+def test_a_resumed_failure_does_not_pause_again(owner: PolicyEditor, zone: PolicyEditor) -> None:
     revision = owner.write("1")
     owner.sync(zone)
     zone.fail(revision, abort=False)
@@ -216,7 +218,7 @@ def test_a_resumed_failure_does_not_pause_again(owner: Site, zone: Site) -> None
     assert zone.fail(revision, abort=False, cause="another failure")
 
 
-def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: Site) -> None:
+def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: PolicyEditor, zone: PolicyEditor) -> None:
     revision = owner.write("1")
     owner.sync(zone)
     key = RolloutId(OWNER, "p", revision).key_in("zone")
@@ -229,7 +231,7 @@ def test_a_zone_cannot_forge_or_flood_the_stops_of_the_owner(owner: Site, zone: 
     assert len(stop.reason) == marks.MAX_REASON_LENGTH
 
 
-def test_a_resume_never_lifts_an_abort(owner: Site, zone: Site) -> None:
+def test_a_resume_never_lifts_an_abort(owner: PolicyEditor, zone: PolicyEditor) -> None:
     stable, bad = owner.release("1"), owner.write("2")
     owner.sync(zone)
     zone.fail(bad, abort=True)
@@ -242,7 +244,7 @@ def test_a_resume_never_lifts_an_abort(owner: Site, zone: Site) -> None:
     assert owner.history.revisions[0].is_retry
 
 
-def test_an_abort_that_races_with_the_promotion_is_a_pause(owner: Site, zone: Site) -> None:
+def test_an_abort_that_races_with_the_promotion_is_a_pause(owner: PolicyEditor, zone: PolicyEditor) -> None:
     revision = owner.write("1")
     owner.sync(zone)
     zone.fail(revision, abort=True)
@@ -254,7 +256,7 @@ def test_an_abort_that_races_with_the_promotion_is_a_pause(owner: Site, zone: Si
     assert not zone.is_paused(revision)
 
 
-def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: Site) -> None:
+def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: PolicyEditor) -> None:
     good = owner.release("1")
     owner.write("2")
     owner.control("ABORT")
@@ -265,7 +267,7 @@ def test_undo_skips_aborted_revisions_and_keeps_the_strategy(owner: Site) -> Non
     assert (undo.record.cause, undo.skips_waves, undo.is_stable) == (f"undo to {good}, skipping waves", True, False)
 
 
-def test_an_action_without_effect_is_an_error(owner: Site) -> None:
+def test_an_action_without_effect_is_an_error(owner: PolicyEditor) -> None:
     with pytest.raises(NotFound):
         owner.control("PAUSE")
     owner.write("1", strategy=None)
@@ -278,7 +280,7 @@ def test_an_action_without_effect_is_an_error(owner: Site) -> None:
         owner.control("UNDO", revision="9-12345678")
 
 
-def test_pruning_keeps_the_baseline_and_recent_revisions(owner: Site) -> None:
+def test_pruning_keeps_the_baseline_and_recent_revisions(owner: PolicyEditor) -> None:
     baseline = owner.write("0", strategy=None)
     released = [owner.release(f"2.{minor}") for minor in range(15)]
     latest = owner.write("3")
@@ -286,14 +288,14 @@ def test_pruning_keeps_the_baseline_and_recent_revisions(owner: Site) -> None:
     assert read_revision(owner.controller.state, owner.history, released[0]) is not None
 
 
-def test_a_history_that_never_becomes_stable_is_bounded(owner: Site) -> None:
+def test_a_history_that_never_becomes_stable_is_bounded(owner: PolicyEditor) -> None:
     stable = owner.release("1")
     for minor in range(MAX_REVISIONS + 5):
         owner.write(f"2.{minor}")
     assert owner.order[MAX_REVISIONS + 1 :] == [stable]
 
 
-def test_a_history_is_cached_until_a_committed_change(owner: Site) -> None:
+def test_a_history_is_cached_until_a_committed_change(owner: PolicyEditor) -> None:
     owner.write("1")
     cached = owner.history
 

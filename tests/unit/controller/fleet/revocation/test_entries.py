@@ -21,7 +21,7 @@ from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 ONE = "a" * 64
 NOBODY = "user:nobody"
@@ -55,7 +55,7 @@ def state_revocation(
 def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
     for first_s, second_s in ((100, 200), (200, 100)):
         root = root_controller()
-        region = controller_below(root, "region-a-control", "region-a")
+        region = child_controller(root, "region-a-control", "region-a")
         state_revocation(root, "region-a", first_s, 1000)
         state_revocation(region, "region-a", second_s, 2000)
         region.receive_from(root)
@@ -72,7 +72,7 @@ def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
 @pytest.mark.parametrize("zone_writes_first", [False, True])
 def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first: bool) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     key = Key("zone", identity_subject("node:n1"), REVOCATION)
     expired = revocation_pb2.RevocationSpec(expire_time={"seconds": 1})
     all_root_writes = (Dot(root.identity.origin, 10**9),)
@@ -94,7 +94,7 @@ def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first
 @pytest.mark.parametrize("owner", ["", "node:n1", "node:other"])
 def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     key = Key("zone", f"revocations/sha256-{ONE}", REVOCATION)
     genuine = revocation_pb2.RevocationSpec(principal="node:n1", revoke_time={"seconds": 200})
     forged = revocation_pb2.RevocationSpec(principal=owner, revoke_time={"seconds": 1})
@@ -112,8 +112,8 @@ def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> N
 @pytest.mark.parametrize("domain", ["zone", "site"])
 def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(domain: str) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
-    site = controller_below(zone, "site-control", "site")
+    zone = child_controller(root, "zone-control", "zone")
+    site = child_controller(zone, "site-control", "site")
     root.receive_from(zone)
     now_s = root.now_ms // 1000
     state_revocation(root, domain, now_s)

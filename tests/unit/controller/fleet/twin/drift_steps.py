@@ -34,25 +34,25 @@ def tree_with_node() -> MemoryController:
     return root
 
 
-def put(tree: MemoryController, aspect: Aspect, body: Any, subject: str = NODE) -> None:
+def write_record(tree: MemoryController, aspect: Aspect, body: Any, subject: str = NODE) -> None:
     tree.submit(lambda p: p.write(ZONE, subject, aspect, body, principal="user:a"))
 
 
 def add_node(tree: MemoryController, subject: str, **spec: Any) -> None:
-    put(tree, EXISTENCE, facts_pb2.Existence(exists=True), subject)
-    put(tree, PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1), subject)
-    put(tree, NODE_SPEC, node_pb2.NodeSpec(**spec), subject)
+    write_record(tree, EXISTENCE, facts_pb2.Existence(exists=True), subject)
+    write_record(tree, PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1), subject)
+    write_record(tree, NODE_SPEC, node_pb2.NodeSpec(**spec), subject)
 
 
-def desire(
+def write_override(
     tree: MemoryController, config: dict[str, Any] | None = None, target_version: str = "", **fields: Any
 ) -> None:
     """Writes the node's override. `config` and `target_version` are those of the component "app"."""
     components = app(target_version, config) | fields.pop("components", {})
-    put(tree, DESIRED_STATE, node_pb2.DesiredState(components=components, **fields))
+    write_record(tree, DESIRED_STATE, node_pb2.DesiredState(components=components, **fields))
 
 
-def report(
+def write_report(
     tree: MemoryController,
     config: dict[str, Any] | None = None,
     subject: str = NODE,
@@ -63,7 +63,7 @@ def report(
     body = node_pb2.ActualState(**fields)
     if reported_version or config is not None:
         body.components.extend(running_app(reported_version, config))
-    put(tree, ACTUAL_STATE, body, subject)
+    write_record(tree, ACTUAL_STATE, body, subject)
 
 
 def put_policy(
@@ -80,7 +80,7 @@ def put_policy(
     tree.submit(lambda p: write_policy(p, domain, policy, body, principal="user:a"))
 
 
-def stop(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
+def stop_rollout(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
     """Pauses or aborts, in `domain`, the current revision of the root's policy "base"."""
     current = read_policy_history(tree.state, ROOT, "base").current
     assert current is not None
@@ -100,30 +100,30 @@ def stop(tree: MemoryController, *, abort: bool, domain: str = ROOT) -> None:
 
 
 def waive(tree: MemoryController, *waivers: drift_pb2.DriftWaiver) -> None:
-    put(tree, DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
+    write_record(tree, DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
 
 
-def waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.DriftWaiver:
+def build_waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.DriftWaiver:
     made = drift_pb2.DriftWaiver(field=field, reason="test", any_value=True, **fields)
     made.expire_time.FromMilliseconds(tree.now_ms + 60_000)
     return made
 
 
-def drift(tree: MemoryController, later_ms: int = 0) -> NodeDrift:
+def compute_drift(tree: MemoryController, later_ms: int = 0) -> NodeDrift:
     at = find_node(tree.state, NODE)
     assert at is not None
     return DriftAnalyzer(tree.state, tree.now_ms + later_ms).compute_drift(at)
 
 
-def shown(tree: MemoryController, later_ms: int = 0) -> drift_pb2.Drift:
-    return drift(tree, later_ms).to_message(details=True)
+def drift_message(tree: MemoryController, later_ms: int = 0) -> drift_pb2.Drift:
+    return compute_drift(tree, later_ms).to_message(details=True)
 
 
-def limit(**fields: Any) -> policy_pb2.ValueLimit:
+def peer_limit(**fields: Any) -> policy_pb2.ValueLimit:
     return policy_pb2.ValueLimit(value="gateway.peers", **fields)
 
 
-def agent(version: str, **configuration: str) -> dict[str, node_pb2.ComponentSpec]:
+def agent_component(version: str, **configuration: str) -> dict[str, node_pb2.ComponentSpec]:
     """What is declared for a component that is called "agent"."""
     spec = node_pb2.ComponentSpec(target_version=version)
     if configuration:

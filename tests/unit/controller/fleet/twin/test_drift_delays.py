@@ -13,13 +13,13 @@ from tests.support.builders.components import running_app
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import (
     ZONE,
-    drift,
-    put,
+    compute_drift,
+    drift_message,
     put_policy,
-    report,
-    shown,
-    stop,
+    stop_rollout,
     tree_with_node,
+    write_record,
+    write_report,
 )
 
 VERSION, PORT = "components.app.target_version", "components.app.configuration.port"
@@ -30,17 +30,17 @@ def tree() -> MemoryController:
     """A node runs 1.0, and waits for the rollout of 2.0."""
     tree = tree_with_node()
     put_policy(tree, ROOT, config={"port": 1}, target_version="1.0")
-    report(tree, {"port": 1}, reported_version="1.0")
+    write_report(tree, {"port": 1}, reported_version="1.0")
     put_policy(tree, ROOT, config={"port": 1}, target_version="2.0", strategy={})
     return tree
 
 
 def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
-    return [(enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(drift(tree))]
+    return [(enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(compute_drift(tree))]
 
 
 def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
-    found = shown(tree)
+    found = drift_message(tree)
     assert (found.state, found.unassigned_object_count, found.score, found.severity) == (
         drift_pb2.DRIFT_STATE_OUT_OF_DATE,
         1,
@@ -49,51 +49,51 @@ def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> N
     )
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 
-    (delay,) = explain_delays(drift(tree))
-    put(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={delay.policy: delay.revision}))
-    assert (drift(tree).score, delays(tree)) == (5, [])
+    (delay,) = explain_delays(compute_drift(tree))
+    write_record(tree, NODE_ASSIGNMENT, NODE_ASSIGNMENT.message(pins={delay.policy: delay.revision}))
+    assert (compute_drift(tree).score, delays(tree)) == (5, [])
 
 
 def test_waiting_does_not_hide_drift_from_the_assigned_spec(tree: MemoryController) -> None:
-    report(tree, {"port": 2}, reported_version="1.0")
-    assert [each.field for each in drift(tree).assigned_objects] == [PORT]
-    report(tree, {"port": 1}, reported_version="0.9")
-    assert [each.field for each in drift(tree).assigned_objects] == [VERSION]
+    write_report(tree, {"port": 2}, reported_version="1.0")
+    assert [each.field for each in compute_drift(tree).assigned_objects] == [PORT]
+    write_report(tree, {"port": 1}, reported_version="0.9")
+    assert [each.field for each in compute_drift(tree).assigned_objects] == [VERSION]
 
 
 @pytest.mark.parametrize("domain", [ROOT, ZONE])
 @pytest.mark.parametrize("reason", ["PAUSED", "ABORTED"])
 def test_each_difference_has_the_reason_of_its_own_policy(tree: MemoryController, domain: str, reason: str) -> None:
     put_policy(tree, ZONE, "port", {"port": 2}, strategy={})
-    stop(tree, abort=reason == "ABORTED", domain=domain)
+    stop_rollout(tree, abort=reason == "ABORTED", domain=domain)
     assert delays(tree) == [(reason, [VERSION]), ("ROLLOUT", [PORT])]
-    assert "n9" not in str(explain_delays(drift(tree)))
+    assert "n9" not in str(explain_delays(compute_drift(tree)))
 
 
 def test_a_withdrawn_key_waits_for_the_policy_that_withdraws_it(tree: MemoryController) -> None:
     put_policy(tree, ZONE, "extra", {"debug": 1})
-    report(tree, {"port": 1, "debug": 1}, reported_version="1.0")
+    write_report(tree, {"port": 1, "debug": 1}, reported_version="1.0")
     put_policy(tree, ZONE, "extra", strategy={})
-    stop(tree, abort=False)
+    stop_rollout(tree, abort=False)
     assert delays(tree) == [("PAUSED", [VERSION]), ("ROLLOUT", ["components.app.configuration.debug"])]
 
 
 def test_a_freeze_is_the_reason_until_it_ends(tree: MemoryController) -> None:
     freeze = {"reason": "election", "end_time": timestamp(tree.now_ms + 1000)}
-    put(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
+    write_record(tree, DOMAIN_SPEC, DOMAIN_SPEC.message(freezes=[freeze]), f"domains/{ZONE}")
     assert delays(tree) == [("BLOCKED", [VERSION])]
-    assert "election" in explain_delays(drift(tree))[0].message
+    assert "election" in explain_delays(compute_drift(tree))[0].message
     tree.now_ms += 1000
     assert delays(tree) == [("ROLLOUT", [VERSION])]
 
 
 def test_the_guard_explains_values_without_a_version(tree: MemoryController) -> None:
     put_policy(tree, ROOT, config={"port": 2})
-    report(tree, components=running_app("1.0", {"port": 1}, version_was_declared=True))
+    write_report(tree, components=running_app("1.0", {"port": 1}, version_was_declared=True))
     assert delays(tree) == [("GUARDED", [PORT])]
 
 
 def test_a_waiting_node_is_compliant_until_the_rollout_is_aborted(tree: MemoryController) -> None:
-    assert enum_field_name(shown(tree).compliance, "state") == "COMPLIANT"
-    stop(tree, abort=True)
-    assert enum_field_name(shown(tree).compliance, "state") == "VIOLATING"
+    assert enum_field_name(drift_message(tree).compliance, "state") == "COMPLIANT"
+    stop_rollout(tree, abort=True)
+    assert enum_field_name(drift_message(tree).compliance, "state") == "VIOLATING"

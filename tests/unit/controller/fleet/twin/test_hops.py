@@ -12,7 +12,7 @@ from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.twin.freshness import PROPAGATION_DELAY_S, Freshness, LiveView
 from controller.fleet.twin.hops import Hop, get_link_key, get_recorded_down_since_ms, hops_between
 from souverix.internal.v1 import facts_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
 
 UP, DOWN = facts_pb2.PEER_LINK_STATE_UP, facts_pb2.PEER_LINK_STATE_DOWN
 MINUTE_MS = 60_000
@@ -46,7 +46,7 @@ class Seen:
         return known_until_s(self.spans, report_delay_s)
 
 
-def linked(since_s: float = 3600.0, until_s: float = 0.0) -> Seen:
+def in_sync_between(since_s: float = 3600.0, until_s: float = 0.0) -> Seen:
     return Seen([InSyncPeriod(-since_s, -until_s)])
 
 
@@ -55,7 +55,7 @@ def cut(since_s: float) -> Seen:
 
 
 @dataclass
-class Three:
+class ThreeLevels:
     """global ── region-a ── edge-a1, and edge-a2 beside it; cluster-c below edge-a1 has no controller of its own."""
 
     top: MemoryController
@@ -64,12 +64,12 @@ class Three:
 
 
 @pytest.fixture
-def three() -> Three:
+def levels() -> ThreeLevels:
     top = root_controller()
-    region = controller_below(top, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(top, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.declare("cluster-c", "edge-a1")
-    controller_below(region, "edge-a2-control", "edge-a2")
+    child_controller(region, "edge-a2-control", "edge-a2")
     record_first_sync(top, Hop(top.name, region.name, "region-a"))
     record_first_sync(region, TO_ZONE)
     record_first_sync(region, Hop(region.name, "edge-a2-control", "edge-a2"))
@@ -79,7 +79,7 @@ def three() -> Three:
     top.receive_from(zone)
     for controller in (top, region, zone):
         controller.now_ms += IDLE_MS
-    return Three(top, region, zone)
+    return ThreeLevels(top, region, zone)
 
 
 def record_first_sync(writer: MemoryController, hop: Hop) -> None:
@@ -101,8 +101,8 @@ def freshness(controller: MemoryController, seen: Seen | None) -> Freshness:
 TO_ZONE = Hop("region-a-control", "edge-a1-control", "edge-a1")
 
 
-def test_route_leads_down_up_or_through_the_common_ancestor(three: Three) -> None:
-    table = three.region.state.authority
+def test_route_leads_down_up_or_through_the_common_ancestor(levels: ThreeLevels) -> None:
+    table = levels.region.state.authority
     assert hops_between(table, ROOT, "cluster-c") == [Hop("global-control", "region-a-control", "region-a"), TO_ZONE]
     assert hops_between(table, "edge-a1", ROOT) == [
         Hop("edge-a1-control", "region-a-control", "edge-a1"),
@@ -113,164 +113,164 @@ def test_route_leads_down_up_or_through_the_common_ancestor(three: Three) -> Non
     assert hops_between(table, ROOT, "nowhere") == []
 
 
-def test_partition_and_recovery_are_visible_two_hops_away(three: Three) -> None:
-    seen = linked()
-    cut_ms = three.region.now_ms - MINUTE_MS
-    assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
-    assert freshness(three.top, seen).is_reachable("edge-a1") is True
-    record(three.region, TO_ZONE, DOWN, heard_ms=cut_ms, decided_ms=three.region.now_ms)
-    three.top.receive_from(three.region)
-    told = freshness(three.top, seen)
+def test_partition_and_recovery_are_visible_two_hops_away(levels: ThreeLevels) -> None:
+    seen = in_sync_between()
+    cut_ms = levels.region.now_ms - MINUTE_MS
+    assert freshness(levels.top, seen).unreachable_since_ms("edge-a1") is None
+    assert freshness(levels.top, seen).is_reachable("edge-a1") is True
+    record(levels.region, TO_ZONE, DOWN, heard_ms=cut_ms, decided_ms=levels.region.now_ms)
+    levels.top.receive_from(levels.region)
+    told = freshness(levels.top, seen)
     assert told.unreachable_since_ms("edge-a1") == cut_ms
     assert told.unreachable_since_ms("cluster-c") == cut_ms
     assert told.unreachable_since_ms("edge-a2") is None
     assert told.unreachable_since_ms("region-a") is None
     assert told.is_reachable("edge-a1") is False
-    now_ms = three.region.now_ms
-    record(three.region, TO_ZONE, UP, heard_ms=now_ms, decided_ms=now_ms)
-    three.top.receive_from(three.region)
-    assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
+    now_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, UP, heard_ms=now_ms, decided_ms=now_ms)
+    levels.top.receive_from(levels.region)
+    assert freshness(levels.top, seen).unreachable_since_ms("edge-a1") is None
 
 
-def test_incomplete_backlog_does_not_make_a_domain_fresher(three: Three) -> None:
-    now_ms = three.region.now_ms
-    record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    three.region.now_ms += 10 * MINUTE_MS
-    three.zone.now_ms = three.region.now_ms
-    three.zone.declare("cluster-d", "edge-a1")
-    three.region.receive_from(three.zone)
-    assert freshness(three.region, Seen()).as_of_ms("edge-a1") == now_ms - MINUTE_MS
-    assert freshness(three.region, linked()).as_of_ms("edge-a1") == three.region.now_ms
+def test_incomplete_backlog_does_not_make_a_domain_fresher(levels: ThreeLevels) -> None:
+    now_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    levels.region.now_ms += 10 * MINUTE_MS
+    levels.zone.now_ms = levels.region.now_ms
+    levels.zone.declare("cluster-d", "edge-a1")
+    levels.region.receive_from(levels.zone)
+    assert freshness(levels.region, Seen()).as_of_ms("edge-a1") == now_ms - MINUTE_MS
+    assert freshness(levels.region, in_sync_between()).as_of_ms("edge-a1") == levels.region.now_ms
 
 
-def test_earlier_of_two_partitions_takes_precedence(three: Three) -> None:
-    now_ms = three.region.now_ms
-    record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    three.top.receive_from(three.region)
-    told = freshness(three.top, cut(0.0))
-    assert told.unreachable_since_ms("region-a") == three.top.now_ms
+def test_earlier_of_two_partitions_takes_precedence(levels: ThreeLevels) -> None:
+    now_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    levels.top.receive_from(levels.region)
+    told = freshness(levels.top, cut(0.0))
+    assert told.unreachable_since_ms("region-a") == levels.top.now_ms
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
 
 
-def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(three: Three) -> None:
-    three.top.now_ms += 11 * MINUTE_MS
-    told = freshness(three.top, cut(60.0))
-    assert told.unreachable_since_ms("region-a") == three.top.now_ms - MINUTE_MS
-    assert told.unreachable_since_ms("edge-a1") == three.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
+def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(levels: ThreeLevels) -> None:
+    levels.top.now_ms += 11 * MINUTE_MS
+    told = freshness(levels.top, cut(60.0))
+    assert told.unreachable_since_ms("region-a") == levels.top.now_ms - MINUTE_MS
+    assert told.unreachable_since_ms("edge-a1") == levels.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
 
 
-def test_upstream_partition_is_visible_downstream(three: Three) -> None:
+def test_upstream_partition_is_visible_downstream(levels: ThreeLevels) -> None:
     hop = Hop("region-a-control", "global-control", "region-a")
-    now_ms = three.region.now_ms
-    record(three.region, hop, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    three.zone.receive_from(three.region)
-    told = freshness(three.zone, linked())
+    now_ms = levels.region.now_ms
+    record(levels.region, hop, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    levels.zone.receive_from(levels.region)
+    told = freshness(levels.zone, in_sync_between())
     assert told.unreachable_since_ms(ROOT) == now_ms - MINUTE_MS
     assert told.unreachable_since_ms("region-a") is None
 
 
-def test_a_standby_knows_what_its_leader_recorded(three: Three) -> None:
-    now_ms = three.region.now_ms
-    record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    assert freshness(three.region, None).unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
-    assert freshness(three.region, None).is_reachable("edge-a1") is False
-    assert freshness(three.region, None).is_reachable("edge-a2") is None
+def test_a_standby_knows_what_its_leader_recorded(levels: ThreeLevels) -> None:
+    now_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    assert freshness(levels.region, None).unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
+    assert freshness(levels.region, None).is_reachable("edge-a1") is False
+    assert freshness(levels.region, None).is_reachable("edge-a2") is None
 
 
 @pytest.mark.parametrize("ahead_ms", [-24 * 60 * MINUTE_MS, 24 * 60 * MINUTE_MS])
-def test_clock_skew_never_makes_data_fresher_than_its_arrival(three: Three, ahead_ms: int) -> None:
-    arrived_ms = three.top.now_ms + 5 * MINUTE_MS
-    three.top.now_ms = arrived_ms
-    three.region.now_ms += ahead_ms
-    decided_ms = three.region.now_ms
-    record(three.region, TO_ZONE, DOWN, heard_ms=decided_ms - MINUTE_MS, decided_ms=decided_ms)
-    three.top.receive_from(three.region)
-    since_ms = get_recorded_down_since_ms(three.top.state, TO_ZONE)
+def test_clock_skew_never_makes_data_fresher_than_its_arrival(levels: ThreeLevels, ahead_ms: int) -> None:
+    arrived_ms = levels.top.now_ms + 5 * MINUTE_MS
+    levels.top.now_ms = arrived_ms
+    levels.region.now_ms += ahead_ms
+    decided_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, DOWN, heard_ms=decided_ms - MINUTE_MS, decided_ms=decided_ms)
+    levels.top.receive_from(levels.region)
+    since_ms = get_recorded_down_since_ms(levels.top.state, TO_ZONE)
     assert since_ms is not None
     assert since_ms <= arrived_ms
     if ahead_ms > 0:
         assert since_ms == arrived_ms - MINUTE_MS
 
 
-def test_only_a_link_endpoint_is_trusted_to_report_its_state(three: Three) -> None:
-    now_ms = three.zone.now_ms
-    record(three.zone, TO_ZONE, DOWN, heard_ms=now_ms, decided_ms=now_ms)
-    assert get_recorded_down_since_ms(three.zone.state, TO_ZONE) is None
+def test_only_a_link_endpoint_is_trusted_to_report_its_state(levels: ThreeLevels) -> None:
+    now_ms = levels.zone.now_ms
+    record(levels.zone, TO_ZONE, DOWN, heard_ms=now_ms, decided_ms=now_ms)
+    assert get_recorded_down_since_ms(levels.zone.state, TO_ZONE) is None
 
 
-def test_freshness_is_never_in_the_future_after_a_clock_jump(three: Three) -> None:
+def test_freshness_is_never_in_the_future_after_a_clock_jump(levels: ThreeLevels) -> None:
     uplink = Hop(TO_ZONE.far, TO_ZONE.near, TO_ZONE.domain)
-    record_first_sync(three.zone, uplink)
-    three.region.receive_from(three.zone)
-    before_ms = three.region.now_ms
-    three.zone.now_ms += 1_440 * MINUTE_MS
-    record_first_sync(three.zone, uplink)
-    three.region.now_ms += 1_440 * MINUTE_MS
-    three.region.receive_from(three.zone)
-    three.region.now_ms = before_ms + MINUTE_MS
-    assert freshness(three.region, None).as_of_ms("edge-a1") == before_ms
+    record_first_sync(levels.zone, uplink)
+    levels.region.receive_from(levels.zone)
+    before_ms = levels.region.now_ms
+    levels.zone.now_ms += 1_440 * MINUTE_MS
+    record_first_sync(levels.zone, uplink)
+    levels.region.now_ms += 1_440 * MINUTE_MS
+    levels.region.receive_from(levels.zone)
+    levels.region.now_ms = before_ms + MINUTE_MS
+    assert freshness(levels.region, None).as_of_ms("edge-a1") == before_ms
 
 
-def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(three: Three) -> None:
-    now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
-    told = freshness(three.top, linked(until_s=1.0))
+def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(levels: ThreeLevels) -> None:
+    now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
+    told = freshness(levels.top, in_sync_between(until_s=1.0))
     assert told.as_of_ms("region-a") == now_ms - 1000
     # That a link between others is gone is told by one of them, some seconds later.
     assert told.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
 
 
-def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(three: Three) -> None:
-    event_ms = three.top.now_ms - IDLE_MS
-    now_ms = three.top.now_ms = event_ms + 11 * MINUTE_MS
-    assert freshness(three.top, Seen()).as_of_ms("region-a") == event_ms
-    assert freshness(three.top, None).as_of_ms("region-a") == event_ms
-    record(three.region, TO_ZONE, DOWN, heard_ms=event_ms, decided_ms=three.region.now_ms)
-    three.top.receive_from(three.region)
-    assert freshness(three.top, linked()).as_of_ms("edge-a1") == event_ms
-    assert freshness(three.top, linked()).as_of_ms("region-a") == now_ms
+def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(levels: ThreeLevels) -> None:
+    event_ms = levels.top.now_ms - IDLE_MS
+    now_ms = levels.top.now_ms = event_ms + 11 * MINUTE_MS
+    assert freshness(levels.top, Seen()).as_of_ms("region-a") == event_ms
+    assert freshness(levels.top, None).as_of_ms("region-a") == event_ms
+    record(levels.region, TO_ZONE, DOWN, heard_ms=event_ms, decided_ms=levels.region.now_ms)
+    levels.top.receive_from(levels.region)
+    assert freshness(levels.top, in_sync_between()).as_of_ms("edge-a1") == event_ms
+    assert freshness(levels.top, in_sync_between()).as_of_ms("region-a") == now_ms
 
 
-def test_freshness_does_not_jump_when_a_link_reconnects(three: Three) -> None:
-    three.top.now_ms += 11 * MINUTE_MS
+def test_freshness_does_not_jump_when_a_link_reconnects(levels: ThreeLevels) -> None:
+    levels.top.now_ms += 11 * MINUTE_MS
     for now in (Seen([InSyncPeriod(-3600, -5)]), Seen([InSyncPeriod(-3600, -5)], stands=False)):
-        told = freshness(three.top, now)
-        assert told.as_of_ms("region-a") == three.top.now_ms - 5_000
-        assert told.as_of_ms("edge-a1") == three.top.now_ms - 5_000 - TOLD_AFTER_MS
+        told = freshness(levels.top, now)
+        assert told.as_of_ms("region-a") == levels.top.now_ms - 5_000
+        assert told.as_of_ms("edge-a1") == levels.top.now_ms - 5_000 - TOLD_AFTER_MS
     assert told.unreachable_since_ms("region-a") == told.as_of_ms("region-a")
 
 
-def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(three: Three) -> None:
-    now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
+def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(levels: ThreeLevels) -> None:
+    now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
     back = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-5, 0)])
-    told = freshness(three.top, back)
+    told = freshness(levels.top, back)
     assert told.unreachable_since_ms("region-a") is None
     assert told.as_of_ms("region-a") == now_ms
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     assert told.as_of_ms("edge-a1") == told.unreachable_since_ms("edge-a1")
     assert told.is_reachable("edge-a1") is False
     settled = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-TOLD_AFTER_MS / 1000, 0)])
-    assert freshness(three.top, settled).unreachable_since_ms("edge-a1") is None
+    assert freshness(levels.top, settled).unreachable_since_ms("edge-a1") is None
 
 
-def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(three: Three) -> None:
+def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(levels: ThreeLevels) -> None:
     """Of a link two hops away that stands again its nearer end tells, and from when it had been gone."""
-    below = controller_below(three.zone, "cluster-control", "cluster")
-    record_first_sync(three.zone, Hop(three.zone.name, below.name, "cluster"))
-    three.region.receive_from(three.zone)
-    three.top.receive_from(three.region)
-    three.top.receive_from(three.zone)
-    now_ms = three.region.now_ms
-    record(three.region, TO_ZONE, UP, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    three.top.receive_from(three.region)
-    told = freshness(three.top, linked())
+    below = child_controller(levels.zone, "cluster-control", "cluster")
+    record_first_sync(levels.zone, Hop(levels.zone.name, below.name, "cluster"))
+    levels.region.receive_from(levels.zone)
+    levels.top.receive_from(levels.region)
+    levels.top.receive_from(levels.zone)
+    now_ms = levels.region.now_ms
+    record(levels.region, TO_ZONE, UP, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
+    levels.top.receive_from(levels.region)
+    told = freshness(levels.top, in_sync_between())
     assert told.unreachable_since_ms("edge-a1") is None
     assert told.unreachable_since_ms("cluster") == now_ms - MINUTE_MS - TOLD_AFTER_MS
-    three.top.now_ms += TOLD_AFTER_MS
-    assert freshness(three.top, linked()).unreachable_since_ms("cluster") is None
+    levels.top.now_ms += TOLD_AFTER_MS
+    assert freshness(levels.top, in_sync_between()).unreachable_since_ms("cluster") is None
 
 
-def test_replica_disconnected_from_its_log_reports_no_domain_as_current(three: Three) -> None:
-    region, cut_ms = three.region, three.region.now_ms - MINUTE_MS
+def test_replica_disconnected_from_its_log_reports_no_domain_as_current(levels: ThreeLevels) -> None:
+    region, cut_ms = levels.region, levels.region.now_ms - MINUTE_MS
     old = Freshness(region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True)
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
     assert old.find_oldest_as_of_time(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]

@@ -16,7 +16,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 
@@ -118,7 +118,7 @@ def test_proposal_overlay_reads_like_committed_records() -> None:
 
 def test_as_of_time_is_when_the_last_event_was_written_and_not_when_it_arrived() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
     root.now_ms = START_MS + 5_000
     root.receive_from(zone)
@@ -134,7 +134,7 @@ def test_as_of_time_is_when_the_last_event_was_written_and_not_when_it_arrived()
 
 def test_authority_lists_controllers_from_the_domain_to_the_root() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
 
     authority = compose(zone).authority
@@ -146,8 +146,8 @@ def test_authority_lists_controllers_from_the_domain_to_the_root() -> None:
 
 def test_moved_node_is_not_visible_in_its_former_zone() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
-    controller_below(root, "edge-a2-control", "edge-a2")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
+    child_controller(root, "edge-a2-control", "edge-a2")
     create(zone, "edge-a1")
     root.receive_from(zone)
     root.submit(lambda p: move_node(p, NODE, "edge-a1", "edge-a2", principal="user:a"))
@@ -164,7 +164,7 @@ def test_moved_node_is_not_visible_in_its_former_zone() -> None:
 
 def test_id_collision_during_a_partition_resolves_to_the_unchanged_first_node() -> None:
     root = root_controller()
-    zones = [controller_below(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
+    zones = [child_controller(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
     for number, zone in enumerate(zones):
         zone.now_ms += number * 1000
         create(zone, zone.identity.domain)

@@ -6,13 +6,13 @@ import pytest
 
 from controller.fleet.twin.progress import find_last_write_ms
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import controller_below, root_controller
+from tests.support.fakes.federation_fixture import child_controller, root_controller
 
 
 def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
-    zone = controller_below(region, "zone-control", "zone")
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, "zone-control", "zone")
     region.now_ms += 60_000
     region.write_policy("region", "valid")
     valid_ms = root.now_ms = region.now_ms

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import controller.readmodel.store.store as under_test
-from tests.unit.controller.readmodel.store.opened import Log, Opened
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState
 
 
 @pytest.fixture(autouse=True)
@@ -17,8 +17,8 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def log() -> Log:
-    return Log()
+def log() -> MemoryLog:
+    return MemoryLog()
 
 
 @pytest.fixture
@@ -27,8 +27,8 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def opened(path: Path, log: Log) -> AsyncIterator[Opened]:
-    one = Opened(path, log)
+async def opened(path: Path, log: MemoryLog) -> AsyncIterator[StoredState]:
+    one = StoredState(path, log)
     await one.open()
     yield one
     await one.store.close()

@@ -22,7 +22,7 @@ from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_
 NONCE = b"n" * 16
 
 
-class Log:
+class MemoryLog:
     """The commits of a controller, as in its log."""
 
     def __init__(self) -> None:
@@ -51,10 +51,10 @@ class Log:
             self.write(subject, NODE_SPEC, node_pb2.NodeSpec(display_name=f"node {number}"))
 
 
-class Opened:
+class StoredState:
     """The state of a replica with its store, from one start to the next."""
 
-    def __init__(self, path: Path, log: Log, max_hot_subjects: int = 5) -> None:
+    def __init__(self, path: Path, log: MemoryLog, max_hot_subjects: int = 5) -> None:
         root = log.controller
         self.state = FederationState(root.name, Ed25519Verifier(), root.root_signer.public_key)
         self.histories = Histories(self.state)
@@ -85,9 +85,9 @@ class Opened:
         )
 
 
-async def stored(path: Path, log: Log, **hot: int) -> None:
+async def create_store(path: Path, log: MemoryLog, **hot: int) -> None:
     """Creates a store of the whole log."""
-    one = Opened(path, log, **hot)
+    one = StoredState(path, log, **hot)
     await one.open()
     await one.store.close()
 
@@ -96,7 +96,7 @@ async def stored(path: Path, log: Log, **hot: int) -> None:
 Fault = Callable[[bytes], bytes]
 
 
-def offer(store: Store, *faults: Fault) -> SnapshotSource:
+def snapshot_source(store: Store, *faults: Fault) -> SnapshotSource:
     """Returns a source that offers the store's snapshot once for each fault."""
 
     async def download(local: LocalStore, fault: Fault) -> PayloadChunks:
@@ -112,9 +112,9 @@ def offer(store: Store, *faults: Fault) -> SnapshotSource:
     return source
 
 
-def damage(path: Path) -> None:
+def corrupt_store(path: Path) -> None:
     path.write_bytes(b"no database at all" * 1000)
 
 
-def distrust(path: Path) -> None:
+def mark_store_damaged(path: Path) -> None:
     path.with_name("store.sqlite.damaged").touch()

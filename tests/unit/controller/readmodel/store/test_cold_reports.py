@@ -25,12 +25,12 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT, controller_below
-from tests.support.fakes.federation_store import contents
+from tests.support.fakes.federation_fixture import ROOT, child_controller
+from tests.support.fakes.federation_store import state_contents
 from tests.unit.controller.harness import PRINCIPAL
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.readmodel import column_checks
-from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 ZONE = "zone"
@@ -65,10 +65,10 @@ def write_reports(proposal: Proposal, domain: str, rng: Random) -> None:
         write(ACTUAL_STATE, report, context=forged if rng.random() < 0.05 else None)
 
 
-class SteppedStore(Opened):
+class SteppedStore(StoredState):
     """A state with live columns, whose store evicts every node, and writes only when told to."""
 
-    def __init__(self, path: Path, log: Log) -> None:
+    def __init__(self, path: Path, log: MemoryLog) -> None:
         super().__init__(path, log, max_hot_subjects=0)
         self.live = LiveColumns(self.state, self.changes, lambda: log.controller.now_ms)
         self._batch: StoreBatch | None = None
@@ -84,7 +84,7 @@ class SteppedStore(Opened):
     def check(self) -> None:
         """Compares the state, its digests, the flags of evicted nodes and the columns with a full replay."""
         replayed = column_checks.Follower(self.log.controller)
-        assert contents(self.state) == contents(replayed.state)
+        assert state_contents(self.state) == state_contents(replayed.state)
         for domain, node in self.state.iter_subjects_in_all_domains("nodes"):
             flags = compute_flags(domain, replayed.state.table.peek(domain, node))
             assert self.state.table.mark(domain, node) in (None, flags)
@@ -92,12 +92,12 @@ class SteppedStore(Opened):
         self.live.start()
         while self.live.refresh_slice(10):
             pass
-        assert column_checks.contents(self.live.columns) == column_checks.contents(replayed.live.columns)
+        assert column_checks.column_contents(self.live.columns) == column_checks.column_contents(replayed.live.columns)
 
 
 async def run_history(path: Path, rng: Random) -> None:
-    log = Log()
-    root, zone = log.controller, controller_below(log.controller, "zone-control", ZONE)
+    log = MemoryLog()
+    root, zone = log.controller, child_controller(log.controller, "zone-control", ZONE)
     for node in NODES:
         zone.submit(partial(place, node=node, domain=ZONE, epoch=1))
     log.hash_new()
@@ -143,12 +143,12 @@ def test_any_history_matches_a_replay(tmp_path_factory: pytest.TempPathFactory, 
 
 
 async def test_reports_that_arrive_during_a_write_are_kept(
-    path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", None)
     key = Key(ROOT, "nodes/a", ACTUAL_STATE)
     log.write(key.subject, ACTUAL_STATE, build_report(1))
-    await stored(path, log)
+    await create_store(path, log)
     log.write(key.subject, ACTUAL_STATE, build_report(2))
     replica = SteppedStore(path, log)
     await replica.open()
@@ -164,12 +164,12 @@ async def test_reports_that_arrive_during_a_write_are_kept(
     await replica.store.close()
 
 
-async def test_damaged_report_is_detected_before_it_is_replaced(path: Path, log: Log) -> None:
+async def test_damaged_report_is_detected_before_it_is_replaced(path: Path, log: MemoryLog) -> None:
     log.write("nodes/a", ACTUAL_STATE, build_report(1))
-    await stored(path, log)
+    await create_store(path, log)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("UPDATE reports_entries SET checksum = checksum + 1")
-    opened = Opened(path, log)
+    opened = StoredState(path, log)
     await opened.open()
     log.write("nodes/a", ACTUAL_STATE, build_report(2))
     with pytest.raises(StoreFileCorrupt):
@@ -179,7 +179,7 @@ async def test_damaged_report_is_detected_before_it_is_replaced(path: Path, log:
 
 @pytest.mark.parametrize("master", ["global-control", "zone-control"])
 async def test_no_feature_reads_a_node_for_a_report(tmp_path: Path, master: str) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         root, zone = tree.add(ROOT), tree.add(ZONE, ROOT, master=master)
         await tree.start()
         await until(zone.session_up, "the link")

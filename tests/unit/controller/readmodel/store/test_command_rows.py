@@ -28,8 +28,8 @@ from souverix.v1 import command_pb2
 from tests.support.clock import virtual_clock
 from tests.support.examples import examples
 from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tests.support.fakes.federation_store import state_contents
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 COMMANDS = ["commands/a", "commands/a-1", "commands/b", "commands/c"]
@@ -43,7 +43,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.readmodel.store.command_rows.SCAN_PAGE_ROWS", 2)
 
 
-def write(log: Log, *subjects: str) -> None:
+def write(log: MemoryLog, *subjects: str) -> None:
     for subject in subjects:
         _, command_id, *node = subject.split("/")
         if node:
@@ -53,8 +53,8 @@ def write(log: Log, *subjects: str) -> None:
 
 
 async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
-    log, written = Log(), set[str]()
-    replica, replayed = Opened(path, log), log.controller.state
+    log, written = MemoryLog(), set[str]()
+    replica, replayed = StoredState(path, log), log.controller.state
     await replica.open()
     try:
         for subjects, action in steps:
@@ -65,7 +65,7 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
                 await wait_until_saved(replica)
             elif action == "restart":
                 await replica.store.close()
-                replica = Opened(path, log)
+                replica = StoredState(path, log)
                 assert await replica.open() == replayed.next_offset
             table = replica.state.table
             for subject in (*subjects, *SUBJECTS):
@@ -80,13 +80,13 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
             assert [each.partition("/")[2] for each in positions] == [name for _, name in issued]
             for count, position in enumerate(positions, 1):
                 assert list(table.commands.iter_newest(bool, position)) == positions[count:]
-            assert contents(replica.state) == contents(replayed)
+            assert state_contents(replica.state) == state_contents(replayed)
         await replica.store.scrub()
     finally:
         await replica.store.close()
 
 
-async def wait_until_saved(replica: Opened) -> None:
+async def wait_until_saved(replica: StoredState) -> None:
     await until(lambda: replica.store.durable_to == replica.state.next_offset, "the checkpoint")
 
 
@@ -107,7 +107,7 @@ def test_stored_commands_match_a_replay(steps: list[tuple[list[str], str]]) -> N
         clock.run(run_history(Path(directory) / "store.sqlite", steps))
 
 
-async def test_write_during_a_checkpoint_does_not_change_that_checkpoint(log: Log) -> None:
+async def test_write_during_a_checkpoint_does_not_change_that_checkpoint(log: MemoryLog) -> None:
     commands = log.controller.state.table.commands
     write(log, "commands/a")
     first = dict(commands.get_aspects(ROOT, "commands/a"))
@@ -123,7 +123,7 @@ async def test_write_during_a_checkpoint_does_not_change_that_checkpoint(log: Lo
 
 
 async def test_deliveries_of_a_new_command_need_one_read(
-    opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
+    opened: StoredState, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(log, *SUBJECTS)
     opened.follow()
@@ -142,15 +142,15 @@ async def test_deliveries_of_a_new_command_need_one_read(
 
 
 @pytest.mark.parametrize("first_byte", [b"0", b"z"])
-async def test_damaged_key_never_hides_a_row(path: Path, log: Log, first_byte: bytes) -> None:
+async def test_damaged_key_never_hides_a_row(path: Path, log: MemoryLog, first_byte: bytes) -> None:
     write(log, *SUBJECTS)
-    await stored(path, log)
+    await create_store(path, log)
     intact = await asyncio.to_thread(path.read_bytes)
 
     for number, damaged in enumerate(DELIVERIES):
         key, copy = (format_row_key(f"deliveries {ROOT}", damaged).encode(), path.with_stem(str(number)))
         copy.write_bytes(intact.replace(key, first_byte + key[1:]))
-        replica = Opened(copy, log)
+        replica = StoredState(copy, log)
         await replica.open()
         for subject in SUBJECTS:
             with suppress(StoreFileCorrupt):
@@ -162,7 +162,7 @@ async def test_damaged_key_never_hides_a_row(path: Path, log: Log, first_byte: b
         await replica.store.close()
 
 
-async def test_forged_list_position_does_not_reach_the_store(opened: Opened, log: Log) -> None:
+async def test_forged_list_position_does_not_reach_the_store(opened: StoredState, log: MemoryLog) -> None:
     write(log, *COMMANDS)
     opened.follow()
     await wait_until_saved(opened)
@@ -170,13 +170,13 @@ async def test_forged_list_position_does_not_reach_the_store(opened: Opened, log
     assert len(list(opened.state.table.commands.iter_newest(bool, "0\ud800"))) == len(COMMANDS)
 
 
-async def test_lost_row_is_found_at_startup(path: Path, log: Log) -> None:
+async def test_lost_row_is_found_at_startup(path: Path, log: MemoryLog) -> None:
     write(log, *SUBJECTS)
-    await stored(path, log)
+    await create_store(path, log)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("DELETE FROM commands WHERE key LIKE '%commands/b/n1'")
 
-    replica = Opened(path, log)
+    replica = StoredState(path, log)
     assert await replica.open() == 0
     await replica.store.close()
 
@@ -197,8 +197,8 @@ def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> Non
 
 
 async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, bool]]) -> None:
-    log = Log()
-    replica, table = Opened(path, log), log.controller.state.table
+    log = MemoryLog()
+    replica, table = StoredState(path, log), log.controller.state.table
     await replica.open()
     try:
         for record, is_concurrent, restarts in steps:
@@ -207,7 +207,7 @@ async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, boo
             replica.follow()
             if restarts:
                 await replica.store.close()
-                replica = Opened(path, log)
+                replica = StoredState(path, log)
                 assert await replica.open() == log.controller.state.next_offset
             facts = table.peek(ROOT, "commands/a").get(COMMAND, ())
             targets = {node for fact in facts for node in fact.body().nodes}
@@ -284,10 +284,10 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
 
 
 async def check_filtered_lists(path: Path, steps: list[tuple[list[Change], bool]]) -> None:
-    log = Log()
+    log = MemoryLog()
     log.controller.declare("zone", ROOT)
     log.hash_new()
-    replica = Opened(path, log)
+    replica = StoredState(path, log)
     await replica.open()
     try:
         for changes, restarts in steps:
@@ -296,7 +296,7 @@ async def check_filtered_lists(path: Path, steps: list[tuple[list[Change], bool]
             replica.follow()
             if restarts:
                 await replica.store.close()
-                replica = Opened(path, log)
+                replica = StoredState(path, log)
                 assert await replica.open() == log.controller.state.next_offset
             for scope in (DOMAINS, DOMAINS[:1], DOMAINS[1:]):
                 compare_lists_with_scan(replica.state, scope, restarts)
@@ -328,7 +328,7 @@ def test_filtered_lists_match_a_full_scan(steps: list[tuple[list[Change], bool]]
         asyncio.run(check_filtered_lists(Path(directory) / "store.sqlite", steps))
 
 
-async def test_node_records_under_a_commands_name_do_not_damage_the_store(opened: Opened, log: Log) -> None:
+async def test_node_records_under_a_commands_name_do_not_damage_the_store(opened: StoredState, log: MemoryLog) -> None:
     def draft(aspect: Aspect, proposal: Proposal) -> None:
         body, moved_from = getattr(event_pb2.Event(), aspect), event_pb2.MovedFrom(domain="x")
         for subject in ("commands/a", "commands/a/n1"):
@@ -342,4 +342,4 @@ async def test_node_records_under_a_commands_name_do_not_damage_the_store(opened
         await wait_until_saved(opened)
 
     await opened.store.scrub()
-    assert contents(opened.state) == contents(log.controller.state)
+    assert state_contents(opened.state) == state_contents(log.controller.state)

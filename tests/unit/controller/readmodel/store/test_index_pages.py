@@ -17,7 +17,7 @@ from controller.readmodel.store.inspection import read_stored_state
 from federation.events.codec import stream_from_message
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
-from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 PRUNED_RUN = event_pb2.Run(
@@ -26,7 +26,7 @@ PRUNED_RUN = event_pb2.Run(
 STREAM = stream_from_message(PRUNED_RUN.stream)
 
 
-def append_pruned_runs(log: Log, sequences: range) -> list[int]:
+def append_pruned_runs(log: MemoryLog, sequences: range) -> list[int]:
     """Appends runs that leave only an index entry behind. Returns their commit times, which do not compress."""
     commits, generator = log.controller.commits, random.Random(sequences.start)
     times_ms = [generator.getrandbits(40) for _ in sequences]
@@ -43,18 +43,18 @@ def read_times_ms(state: FederationState) -> list[int | None]:
     return [index.commit_time_ms(sequence + 1) for sequence in range(state.received(STREAM))]
 
 
-async def checkpoint(replica: Opened) -> None:
+async def checkpoint(replica: StoredState) -> None:
     replica.follow()
     await until(lambda: replica.store.durable_to == replica.state.next_offset)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: Log, restarts: bool) -> None:
+async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: MemoryLog, restarts: bool) -> None:
     run_count = 10_241
     append_pruned_runs(log, range(1, run_count + 1))
     if restarts:
-        await stored(path, log)
-    replica = Opened(path, log)
+        await create_store(path, log)
+    replica = StoredState(path, log)
     tracemalloc.start()
     try:
         await replica.open()
@@ -68,23 +68,23 @@ async def test_an_old_run_takes_less_than_two_bytes_of_memory(path: Path, log: L
     assert 0 < sum(trace.size for trace in traces) < 2 * run_count
 
 
-async def test_old_runs_are_read_back_across_restarts(path: Path, log: Log) -> None:
+async def test_old_runs_are_read_back_across_restarts(path: Path, log: MemoryLog) -> None:
     times_ms: list[int] = []
     for first in (1, 701, 1401):
-        replica = Opened(path, log)
+        replica = StoredState(path, log)
         assert await replica.open() == (len(log.controller.commits) if times_ms else 0)
         times_ms += append_pruned_runs(log, range(first, first + 700))
         await checkpoint(replica)
         assert read_times_ms(replica.state) == times_ms
         await replica.store.close()
 
-    inspected = Opened(path, log).state
+    inspected = StoredState(path, log).state
     read_stored_state(path, inspected)
     assert read_times_ms(inspected) == times_ms
 
 
 async def test_pages_stay_in_memory_until_they_are_written(
-    path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write, writes_to_allow = StoreFile.write, [False, True]
 
@@ -95,7 +95,7 @@ async def test_pages_stay_in_memory_until_they_are_written(
 
     monkeypatch.setattr(StoreFile, "write", write_only_second_attempt)
     times_ms = append_pruned_runs(log, range(1, 601))
-    replica = Opened(path, log)
+    replica = StoredState(path, log)
     await replica.open()
     await until(lambda: writes_to_allow == [True])
     assert read_times_ms(replica.state) == times_ms
@@ -109,19 +109,19 @@ async def test_pages_stay_in_memory_until_they_are_written(
 
 
 @pytest.mark.parametrize("damage", ["DELETE FROM parts", "UPDATE parts SET data = substr(data, 1, 99)"])
-async def test_a_damaged_page_causes_a_rebuild(path: Path, log: Log, damage: str) -> None:
+async def test_a_damaged_page_causes_a_rebuild(path: Path, log: MemoryLog, damage: str) -> None:
     times_ms = append_pruned_runs(log, range(1, 601))
-    await stored(path, log)
+    await create_store(path, log)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute(f"{damage} WHERE name LIKE 'page/%'")
 
-    damaged = Opened(path, log)
+    damaged = StoredState(path, log)
     assert await damaged.open() > 0
     with pytest.raises(StoreFileCorrupt):
         read_times_ms(damaged.state)
     await damaged.store.close()
 
-    rebuilt = Opened(path, log)
+    rebuilt = StoredState(path, log)
     assert await rebuilt.open() == 0
     assert read_times_ms(rebuilt.state) == times_ms
     await rebuilt.store.close()

@@ -23,7 +23,7 @@ from federation.storage.stored_writes import unpack_aspects
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
 from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.readmodel.store.opened import NONCE, Log
+from tests.unit.controller.readmodel.store.opened import NONCE, MemoryLog
 
 NODES = st.sampled_from(["nodes/a", "nodes/b", "nodes/c"])
 
@@ -31,7 +31,7 @@ NODES = st.sampled_from(["nodes/a", "nodes/b", "nodes/c"])
 @cache
 def node_versions() -> list[Aspects]:
     """Returns a node with each of three reports, then without a report, and then with conflicting reports."""
-    log, versions = Log(), []
+    log, versions = MemoryLog(), []
     log.add_nodes(1)
     for version in "123":
         log.write("nodes/n0", ACTUAL_STATE, node_pb2.ActualState(components=running_app(version)))

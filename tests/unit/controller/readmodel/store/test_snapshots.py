@@ -14,8 +14,17 @@ from controller.readmodel.store import snapshots
 from controller.readmodel.store.connections import PAGE_BYTES
 from controller.readmodel.store.snapshots import SnapshotError, SnapshotSource
 from controller.readmodel.store.store import Store
-from tests.support.fakes.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import NONCE, Fault, Log, Opened, damage, distrust, offer, stored
+from tests.support.fakes.federation_store import state_contents
+from tests.unit.controller.readmodel.store.opened import (
+    NONCE,
+    Fault,
+    MemoryLog,
+    StoredState,
+    corrupt_store,
+    create_store,
+    mark_store_damaged,
+    snapshot_source,
+)
 
 
 def disconnect(_: bytes) -> bytes:
@@ -42,51 +51,51 @@ def peer_path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def old_offset(path: Path, log: Log) -> int:
+async def old_offset(path: Path, log: MemoryLog) -> int:
     """Creates the local store, and returns its offset."""
     log.add_nodes(2)
-    await stored(path, log)
+    await create_store(path, log)
     return len(log.controller.commits)
 
 
 @pytest.fixture
-async def peer(peer_path: Path, log: Log, old_offset: int) -> AsyncIterator[Store]:
+async def peer(peer_path: Path, log: MemoryLog, old_offset: int) -> AsyncIterator[Store]:
     """A running replica's store, which is ahead of the local store and behind the log."""
     log.add_nodes(10)
-    await stored(peer_path, log)
-    opened = Opened(peer_path, log)
+    await create_store(peer_path, log)
+    opened = StoredState(peer_path, log)
     assert await opened.open() > old_offset
     log.add_nodes(1)
     yield opened.store
     await opened.store.close()
 
 
-async def start(path: Path, log: Log, source: SnapshotSource, nonce: bytes = NONCE) -> int:
+async def start(path: Path, log: MemoryLog, source: SnapshotSource, nonce: bytes = NONCE) -> int:
     """Starts and stops a replica, checks its state, and returns the offset at which its replay began."""
-    opened = Opened(path, log)
+    opened = StoredState(path, log)
     opened.store.snapshots.set_source(source)
     try:
         offset = await opened.open(nonce)
         await opened.store.snapshots.finish_replay()
-        assert contents(opened.state) == contents(log.controller.state)
+        assert state_contents(opened.state) == state_contents(log.controller.state)
     finally:
         await opened.store.close()
     assert not list(path.parent.glob("**/store-snapshots/*"))
     return offset
 
 
-@pytest.mark.parametrize("spoil", [Path.touch, Path.unlink, damage, distrust, damage_checkpoint])
+@pytest.mark.parametrize("spoil", [Path.touch, Path.unlink, corrupt_store, mark_store_damaged, damage_checkpoint])
 async def test_outdated_or_unusable_store_is_replaced(
-    path: Path, log: Log, peer: Store, spoil: Callable[[Path], None]
+    path: Path, log: MemoryLog, peer: Store, spoil: Callable[[Path], None]
 ) -> None:
     spoil(path)
-    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+    assert await start(path, log, snapshot_source(peer, bytes)) == peer.durable_to
 
 
-async def test_recent_store_that_fails_to_restore_is_replaced(path: Path, log: Log, peer: Store) -> None:
-    await stored(path, log)
+async def test_recent_store_that_fails_to_restore_is_replaced(path: Path, log: MemoryLog, peer: Store) -> None:
+    await create_store(path, log)
     damage_checkpoint(path)
-    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+    assert await start(path, log, snapshot_source(peer, bytes)) == peer.durable_to
 
 
 @pytest.mark.parametrize(
@@ -100,56 +109,58 @@ async def test_recent_store_that_fails_to_restore_is_replaced(path: Path, log: L
     ],
 )
 async def test_failed_transfer_moves_on_to_the_next_replica(
-    path: Path, log: Log, peer: Store, fault: Fault, error: str, caplog: pytest.LogCaptureFixture
+    path: Path, log: MemoryLog, peer: Store, fault: Fault, error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert await start(path, log, offer(peer, fault, bytes, disconnect)) == peer.durable_to
+    assert await start(path, log, snapshot_source(peer, fault, bytes, disconnect)) == peer.durable_to
     [warning] = [record for record in caplog.records if record.levelname == "WARNING"]
     assert error in vars(warning)["error"]
 
 
-async def test_local_store_is_kept_if_every_transfer_fails(path: Path, log: Log, peer: Store, old_offset: int) -> None:
-    assert await start(path, log, offer(peer, disconnect, damage_index)) == old_offset
+async def test_local_store_is_kept_if_every_transfer_fails(
+    path: Path, log: MemoryLog, peer: Store, old_offset: int
+) -> None:
+    assert await start(path, log, snapshot_source(peer, disconnect, damage_index)) == old_offset
 
 
 @pytest.mark.parametrize("node_count", [3, 20], ids=["shorter", "diverged"])
 async def test_snapshot_from_before_a_restore_is_rejected(tmp_path: Path, peer: Store, node_count: int) -> None:
-    path, restored_log = tmp_path / "restored.sqlite", Log()
+    path, restored_log = tmp_path / "restored.sqlite", MemoryLog()
     restored_log.add_nodes(1)
-    await stored(path, restored_log)
+    await create_store(path, restored_log)
     offset = len(restored_log.controller.commits)
     restored_log.add_nodes(node_count)
-    assert await start(path, restored_log, offer(peer, bytes)) == offset
+    assert await start(path, restored_log, snapshot_source(peer, bytes)) == offset
 
 
-async def test_snapshot_of_another_log_is_rejected(path: Path, log: Log, peer: Store) -> None:
-    assert await start(path, log, offer(peer, bytes), nonce=b"x" * 16) == 0
+async def test_snapshot_of_another_log_is_rejected(path: Path, log: MemoryLog, peer: Store) -> None:
+    assert await start(path, log, snapshot_source(peer, bytes), nonce=b"x" * 16) == 0
 
 
 @pytest.mark.parametrize("is_source_full", [False, True])
 async def test_snapshot_never_uses_the_reserved_disk_space(
-    path: Path, log: Log, peer: Store, is_source_full: bool, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, peer: Store, is_source_full: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def get_disk_space(directory: Path) -> disk.DiskSpace:
         is_full = (directory != path.parent) == is_source_full
         return disk.DiskSpace(snapshots.RESERVED_BYTES + 1 if is_full else 2**40, 2**40, False)
 
     monkeypatch.setattr(disk, "get_disk_space", get_disk_space)
-    assert 0 < await start(path, log, offer(peer, bytes)) < peer.durable_to
+    assert 0 < await start(path, log, snapshot_source(peer, bytes)) < peer.durable_to
 
 
-async def test_required_replay_uses_no_snapshot_even_after_a_restart(path: Path, log: Log, peer: Store) -> None:
-    interrupted = Opened(path, log).store
-    interrupted.snapshots.set_source(offer(peer, bytes))
+async def test_required_replay_uses_no_snapshot_even_after_a_restart(path: Path, log: MemoryLog, peer: Store) -> None:
+    interrupted = StoredState(path, log).store
+    interrupted.snapshots.set_source(snapshot_source(peer, bytes))
     assert await interrupted.open(NONCE, log.hash_before, rebuild=True) is None
     await interrupted.close()
 
-    assert await start(path, log, offer(peer, bytes)) == 0
-    damage(path)
-    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+    assert await start(path, log, snapshot_source(peer, bytes)) == 0
+    corrupt_store(path)
+    assert await start(path, log, snapshot_source(peer, bytes)) == peer.durable_to
 
 
 async def test_writes_during_the_copy_are_neither_blocked_nor_included(
-    path: Path, log: Log, peer: Store, peer_path: Path, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, peer: Store, peer_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write_between_steps(directory: Path, _: int) -> str:
         if directory == peer_path.parent:
@@ -158,4 +169,4 @@ async def test_writes_during_the_copy_are_neither_blocked_nor_included(
 
     monkeypatch.setattr(snapshots, "SYNC_STEP_BYTES", PAGE_BYTES)
     monkeypatch.setattr(snapshots, "disk_unwritable_reason", write_between_steps)
-    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+    assert await start(path, log, snapshot_source(peer, bytes)) == peer.durable_to

@@ -18,29 +18,36 @@ from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.support.fakes.federation_fixture import ROOT, MemoryController
-from tests.support.fakes.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import NONCE, Log, Opened, damage, distrust, stored
+from tests.support.fakes.federation_store import state_contents
+from tests.unit.controller.readmodel.store.opened import (
+    NONCE,
+    MemoryLog,
+    StoredState,
+    corrupt_store,
+    create_store,
+    mark_store_damaged,
+)
 from tools.lab.waiting import DEADLINE_S, until
 
 # Starting.
 
 
-async def test_start_from_the_store_matches_a_replay(path: Path, log: Log) -> None:
+async def test_start_from_the_store_matches_a_replay(path: Path, log: MemoryLog) -> None:
     log.add_nodes(30)
-    await stored(path, log)
+    await create_store(path, log)
     end = len(log.controller.commits)
     log.add_nodes(3)
 
-    again = Opened(path, log)
+    again = StoredState(path, log)
     assert await again.open() == end
     assert again.cold() > 20
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()
 
 
-async def test_read_after_closing_is_retryable(path: Path, log: Log) -> None:
+async def test_read_after_closing_is_retryable(path: Path, log: MemoryLog) -> None:
     log.add_nodes(3)
-    opened = Opened(path, log)
+    opened = StoredState(path, log)
     await opened.open()
     await opened.store.close()
 
@@ -51,7 +58,7 @@ async def test_read_after_closing_is_retryable(path: Path, log: Log) -> None:
     opened.store.raise_if_corrupt()
 
 
-async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
+async def test_stored_conflict_stays_in_memory(path: Path, log: MemoryLog) -> None:
     log.add_nodes(10)
     other = MemoryController("region-a-control", "region-a", log.controller.root_signer)
     log.controller.declare("region-a", ROOT, other)
@@ -65,38 +72,38 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
     log.controller.receive_from(other)
     log.hash_new()
     assert len(log.controller.state.siblings(key)) == 2
-    await stored(path, log, max_hot_subjects=0)
+    await create_store(path, log, max_hot_subjects=0)
 
-    again = Opened(path, log, max_hot_subjects=0)
+    again = StoredState(path, log, max_hot_subjects=0)
     await again.open()
     assert again.state.table.get_if_hot("region-a", "nodes/n1") is not None
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()
 
 
 @pytest.mark.parametrize("case", ["another log", "set back", "rewritten", "damaged", "distrusted"])
-async def test_mismatched_store_is_discarded(path: Path, log: Log, case: str) -> None:
+async def test_mismatched_store_is_discarded(path: Path, log: MemoryLog, case: str) -> None:
     log.add_nodes(5)
-    await stored(path, log)
+    await create_store(path, log)
     nonce = NONCE
     if case == "another log":
         nonce = b"m" * 16
     elif case == "set back":
-        other = Log()
+        other = MemoryLog()
         other.add_nodes(2)
         log.controller, log.hashes = other.controller, other.hashes
     elif case == "rewritten":
         log.hashes[-1] = bytes(32)
     elif case == "damaged":
-        damage(path)
+        corrupt_store(path)
     else:
-        distrust(path)
+        mark_store_damaged(path)
 
-    again = Opened(path, log)
+    again = StoredState(path, log)
     assert await again.open(nonce) == 0
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()
-    last = Opened(path, log)
+    last = StoredState(path, log)
     assert await last.open(nonce) == len(log.controller.commits)
     await last.store.close()
 
@@ -104,36 +111,38 @@ async def test_mismatched_store_is_discarded(path: Path, log: Log, case: str) ->
 @pytest.mark.parametrize(
     "statement", ["UPDATE parts SET data = x'0942'", "UPDATE subjects SET aspects = x'0942'"], ids=["parts", "subjects"]
 )
-async def test_unreadable_store_is_discarded_before_any_of_it_is_applied(path: Path, log: Log, statement: str) -> None:
+async def test_unreadable_store_is_discarded_before_any_of_it_is_applied(
+    path: Path, log: MemoryLog, statement: str
+) -> None:
     log.add_nodes(5)
-    await stored(path, log)
+    await create_store(path, log)
     with sqlite3.connect(path) as connection:
         connection.execute(statement)
     connection.close()
-    again = Opened(path, log)
+    again = StoredState(path, log)
     assert await again.open() == 0
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()
 
 
 async def test_store_with_another_format_or_merge_rules_is_discarded(
-    path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
+    path: Path, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await stored(path, log)
+    await create_store(path, log)
     with sqlite3.connect(path) as connection:
         connection.execute("PRAGMA user_version = 99")
     connection.close()
-    again = Opened(path, log)
+    again = StoredState(path, log)
     assert await again.open() == 0
     await again.store.close()
     monkeypatch.setattr(under_test, "MERGE_RULES_DIGEST", "another release's")
-    last = Opened(path, log)
+    last = StoredState(path, log)
     assert await last.open() == 0
     await last.store.close()
 
 
-async def test_directory_is_locked_by_one_process(opened: Opened, path: Path, log: Log) -> None:
-    second = Opened(path, log)
+async def test_directory_is_locked_by_one_process(opened: StoredState, path: Path, log: MemoryLog) -> None:
+    second = StoredState(path, log)
     with pytest.raises(StoreInUse, match="data_dir for each replica"):
         await second.open()
     await second.store.close()
@@ -142,10 +151,10 @@ async def test_directory_is_locked_by_one_process(opened: Opened, path: Path, lo
 # Failing.
 
 
-async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, log: Log) -> None:
+async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, log: MemoryLog) -> None:
     log.add_nodes(10)
-    await stored(path, log)
-    one = Opened(path, log)
+    await create_store(path, log)
+    one = StoredState(path, log)
     await one.open()
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE subjects SET aspects = x'0942'")
@@ -156,14 +165,14 @@ async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, lo
     with pytest.raises(StoreFileCorrupt):
         one.follow()
     await one.store.close()
-    again = Opened(path, log)
+    again = StoredState(path, log)
     assert await again.open() == 0
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()
 
 
 async def test_failed_disk_write_is_retried_and_pauses_eviction(
-    opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
+    opened: StoredState, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "RETRY_S", 0.01)
     write, tries = StoreFile.write, []
@@ -179,11 +188,11 @@ async def test_failed_disk_write_is_retried_and_pauses_eviction(
     opened.follow()
     await until(lambda: len(tries) == 2, "a second try")
     await until(lambda: opened.cold() == 15, "cooling")
-    assert contents(opened.state) == contents(log.controller.state)
+    assert state_contents(opened.state) == state_contents(log.controller.state)
 
 
 async def test_replay_does_not_wait_for_a_read_only_disk(
-    opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
+    opened: StoredState, log: MemoryLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(file: StoreFile, batch: StoreBatch) -> object:
         raise sqlite3.OperationalError("database or disk is full")
@@ -194,10 +203,10 @@ async def test_replay_does_not_wait_for_a_read_only_disk(
     log.add_nodes(20)
     opened.follow()
     await asyncio.wait_for(opened.store.wait_for_writer(), DEADLINE_S)
-    assert contents(opened.state) == contents(log.controller.state)
+    assert state_contents(opened.state) == state_contents(log.controller.state)
 
 
-async def test_replay_waits_for_the_file(opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replay_waits_for_the_file(opened: StoredState, log: MemoryLog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(under_test, "MAX_CHANGED_SUBJECTS", 10)
     log.add_nodes(20)
     opened.follow()
@@ -218,14 +227,14 @@ class Counter:
         self.commits = int.from_bytes(data, "big")
 
 
-async def test_registered_folds_are_stored_at_the_same_offset(path: Path, log: Log) -> None:
+async def test_registered_folds_are_stored_at_the_same_offset(path: Path, log: MemoryLog) -> None:
     log.add_nodes(3)
-    one, counter = Opened(path, log), Counter()
+    one, counter = StoredState(path, log), Counter()
     one.store.register_fold("commits", counter)
     counter.commits = len(log.controller.commits)
     await one.open()
     await one.store.close()
-    again, restored = Opened(path, log), Counter()
+    again, restored = StoredState(path, log), Counter()
     again.store.register_fold("commits", restored)
     assert await again.open() == restored.commits == len(log.controller.commits)
     await again.store.close()

@@ -13,20 +13,22 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tests.support.fakes.federation_store import state_contents
+from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 
-async def test_changes_are_written_within_the_interval_and_evicted_down_to_the_limit(opened: Opened, log: Log) -> None:
+async def test_changes_are_written_within_the_interval_and_evicted_down_to_the_limit(
+    opened: StoredState, log: MemoryLog
+) -> None:
     log.add_nodes(20)
     opened.follow()
     assert opened.cold() == 0
     await until(lambda: opened.cold() == 15, "cooling")
-    assert contents(opened.state) == contents(log.controller.state)
+    assert state_contents(opened.state) == state_contents(log.controller.state)
 
 
-async def test_reading_loads_a_subject_and_evicts_others(opened: Opened, log: Log) -> None:
+async def test_reading_loads_a_subject_and_evicts_others(opened: StoredState, log: MemoryLog) -> None:
     log.add_nodes(20)
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling")
@@ -37,7 +39,7 @@ async def test_reading_loads_a_subject_and_evicts_others(opened: Opened, log: Lo
     assert opened.state.table.get_if_hot(ROOT, "nodes/n14") is not None
 
 
-async def test_write_to_a_cold_subject_survives_eviction_of_others(opened: Opened, log: Log) -> None:
+async def test_write_to_a_cold_subject_survives_eviction_of_others(opened: StoredState, log: MemoryLog) -> None:
     log.add_nodes(20)
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling")
@@ -52,10 +54,10 @@ async def test_write_to_a_cold_subject_survives_eviction_of_others(opened: Opene
     log.hash_new()
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling again")
-    assert contents(opened.state) == contents(log.controller.state)
+    assert state_contents(opened.state) == state_contents(log.controller.state)
 
 
-async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) -> None:
+async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: MemoryLog) -> None:
     log.add_nodes(3)
     ends = lifecycle_pb2.LifecycleState()
     ends.expire_time.seconds = 1
@@ -67,8 +69,8 @@ async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) 
     log.write("nodes/n1", LIFECYCLE, active)
     log.write("nodes/n2", EXISTENCE, facts_pb2.Existence(exists=False))
     log.write("nodes/n2", LINK_STATE, connectivity_pb2.LinkState())
-    await stored(path, log)
-    again = Opened(path, log)
+    await create_store(path, log)
+    again = StoredState(path, log)
     await again.open()
     marks = [again.state.table.mark(ROOT, f"nodes/n{number}") for number in range(3)]
     assert marks == [IS_HOME | EXPIRES | MAY_TRANSITION, IS_HOME | HAS_BLOBS, HAS_LINK | MAY_TRANSITION]
@@ -85,8 +87,8 @@ class QueuedChanges(list[ColumnChanges]):
         return self.pop(0) if self else ColumnChanges()
 
 
-async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(path: Path, log: Log) -> None:
-    one, queue = Opened(path, log), QueuedChanges()
+async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(path: Path, log: MemoryLog) -> None:
+    one, queue = StoredState(path, log), QueuedChanges()
     one.store.register_columns(queue)
     await one.open()
     await until(lambda: one.store.durable_to == one.state.next_offset, "a level store")
@@ -96,17 +98,17 @@ async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(pa
     queue.append(ColumnChanges({"c": lambda: b"3"}, dropped=["b"]))
     await one.store.close()
 
-    again = Opened(path, log)
+    again = StoredState(path, log)
     await again.open()
     assert await again.store.read_columns(list) == [("a", b"2"), ("c", b"3")]
     await again.store.close()
 
 
-async def test_link_states_are_read_separately(path: Path, log: Log) -> None:
+async def test_link_states_are_read_separately(path: Path, log: MemoryLog) -> None:
     log.add_nodes(2)
     log.write("nodes/n1", LINK_STATE, connectivity_pb2.LinkState(reason="linked"))
-    await stored(path, log)
-    again = Opened(path, log)
+    await create_store(path, log)
+    again = StoredState(path, log)
     await again.open()
     found = await again.store.links(ROOT, ["nodes/n0", "nodes/n1"])
     assert not found["nodes/n0"]
@@ -114,35 +116,35 @@ async def test_link_states_are_read_separately(path: Path, log: Log) -> None:
     await again.store.close()
 
 
-async def test_transitions_survive_a_restart_up_to_their_limit(path: Path, log: Log) -> None:
+async def test_transitions_survive_a_restart_up_to_their_limit(path: Path, log: MemoryLog) -> None:
     log.add_nodes(1)
     for number in range(MAX_TRANSITIONS + 10):
         log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason=f"t{number}"))
-    await stored(path, log)
-    again = Opened(path, log)
+    await create_store(path, log)
+    again = StoredState(path, log)
     await again.open()
     log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason="last"))
     again.follow()
     held = [w.body().reason for w in again.histories.get_transitions("nodes/n0", LINK_STATE)]
     assert held == [*(f"t{n}" for n in range(11, MAX_TRANSITIONS + 10)), "last"]
     await again.store.close()
-    last = Opened(path, log)
+    last = StoredState(path, log)
     await last.open()
     assert [w.body().reason for w in last.histories.get_transitions("nodes/n0", LINK_STATE)] == held
     assert last.histories.get_transitions("nodes/n0", LIFECYCLE) == []
     await last.store.close()
 
 
-async def test_rows_shrink_once_a_dictionary_is_trained(path: Path, log: Log) -> None:
+async def test_rows_shrink_once_a_dictionary_is_trained(path: Path, log: MemoryLog) -> None:
     log.add_nodes(600)
-    await stored(path, log)
+    await create_store(path, log)
     with sqlite3.connect(path) as connection:
         [(mean,)] = connection.execute("SELECT avg(length(aspects)) FROM subjects")
         [(dictionaries,)] = connection.execute("SELECT count(*) FROM meta WHERE name = 'dictionary'")
     connection.close()
     assert dictionaries == 1
     assert mean < 120
-    again = Opened(path, log)
+    again = StoredState(path, log)
     await again.open()
-    assert contents(again.state) == contents(log.controller.state)
+    assert state_contents(again.state) == state_contents(log.controller.state)
     await again.store.close()

@@ -17,7 +17,7 @@ from souverix.formats.bundle.layout import encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.internal.v1.facts_pb2 import KeyEndorsement
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
 from tests.support.fakes.federation_store import MemoryStore
 
 CONTROLLER, DOMAIN = "zone-control", "zone"
@@ -30,7 +30,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def zone(root: MemoryController) -> MemoryController:
-    return controller_below(root, CONTROLLER, DOMAIN)
+    return child_controller(root, CONTROLLER, DOMAIN)
 
 
 @pytest.fixture
@@ -72,9 +72,9 @@ async def rejection(
 async def test_every_link_must_be_present_and_authentic(
     root: MemoryController, thief: Ed25519Signer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    region = controller_below(root, "region-control", "region")
-    zone = controller_below(region, CONTROLLER, DOMAIN)
-    island = controller_below(zone, "island-control", "island")
+    region = child_controller(root, "region-control", "region")
+    zone = child_controller(region, CONTROLLER, DOMAIN)
+    island = child_controller(zone, "island-control", "island")
     region.change_key(root)
     zone.change_key(region)
     proof = proof_in(zone.state, zone.signer)
@@ -112,8 +112,8 @@ async def test_an_old_endorsement_does_not_revive_a_revoked_key(
 async def test_only_an_ancestor_can_endorse_a_key(
     root: MemoryController, zone: MemoryController, thief: Ed25519Signer
 ) -> None:
-    sibling = controller_below(root, "sibling-control", "sibling")
-    child = controller_below(zone, "child-control", "child")
+    sibling = child_controller(root, "sibling-control", "sibling")
+    child = child_controller(zone, "child-control", "child")
     root.receive_from(zone)
     assert await rejection(root, thief, [endorse(root, thief)]) is None
     for endorser in (sibling, child, zone):
@@ -122,7 +122,7 @@ async def test_only_an_ancestor_can_endorse_a_key(
 
 @pytest.mark.usefixtures("zone")
 async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(root: MemoryController) -> None:
-    sibling = controller_below(root, "sibling-control", "sibling")
+    sibling = child_controller(root, "sibling-control", "sibling")
     impostor = MemoryController(CONTROLLER, "annex", root.root_signer)
     sibling.declare("annex", "sibling", impostor)
     root.receive_from(sibling)

@@ -21,14 +21,14 @@ from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2,
 from tests.support.builders.images import Blobs
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN, OURS, THEIRS
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path) as tree:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         tree.add("region", "global")
         for domain in (OURS, THEIRS):
@@ -38,7 +38,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def publish(tree: Tree, version: str, domain: str = "global") -> artifact_pb2.ArtifactSpec:
+async def publish(tree: ControllerTree, version: str, domain: str = "global") -> artifact_pb2.ArtifactSpec:
     """Declares an image at the top, for amd64 and arm64. All versions share their first layer."""
     blobs, top, architectures = Blobs(), tree["global"], ("amd64", "arm64")
     digest = blobs.index(*(blobs.manifest(a, a.encode(), f"{a} {version}".encode()) for a in architectures))
@@ -57,16 +57,16 @@ async def publish(tree: Tree, version: str, domain: str = "global") -> artifact_
         )
     create = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=f"v{version}", spec=spec)
     await top.stub.CreateArtifact(create, **ADMIN)
-    await arrived(tree["region"], domain, "artifacts", f"v{version}")
+    await wait_for_resource(tree["region"], domain, "artifacts", f"v{version}")
     return spec
 
 
-async def arrived(place: Controller, domain: str, collection: str, name: str) -> None:
+async def wait_for_resource(place: Controller, domain: str, collection: str, name: str) -> None:
     iter_subjects = place.replica.state.iter_subjects
     await until(lambda: f"{collection}/{name}" in iter_subjects(domain, collection), name)
 
 
-async def add_node(tree: Tree, name: str, machine: str, version: str = "") -> None:
+async def add_node(tree: ControllerTree, name: str, machine: str, version: str = "") -> None:
     """Adds a node to our zone."""
     zone, region = tree[OURS], tree["region"]
     desired = {"components": {"web": {"target_version": version}}} if version else None
@@ -83,7 +83,9 @@ async def roll_out(place: Controller, domain: str, version: str) -> None:
     await place.stub.CreatePolicy(create, **ADMIN)
 
 
-async def carry(tree: Tree, source: str, to: str, **options: Any) -> tuple[set[str], controller_pb2.ExportSummary]:
+async def carry(
+    tree: ControllerTree, source: str, to: str, **options: Any
+) -> tuple[set[str], controller_pb2.ExportSummary]:
     """Exports a bundle and imports it. Returns the payloads in it, and its summary."""
     request = controller_pb2.ExportBundleRequest(audience=f"{to}-control", **options)
     replies = [reply async for reply in tree[source].stub.ExportBundle(request, **ADMIN)]
@@ -96,7 +98,7 @@ def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
     return {digest for content in contents for digest in get_required_payloads(content)}
 
 
-async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(tree: Tree) -> None:
+async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(tree: ControllerTree) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
     await add_node(tree, "n1", "aarch64", "1")
     carried, summary = await carry(tree, "region", OURS)
@@ -112,7 +114,7 @@ async def test_bundle_contains_the_node_platform_and_later_only_the_changed_laye
     assert [each.release for each in summary.images] == ["web 2"]
 
 
-async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(tree: Tree) -> None:
+async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(tree: ControllerTree) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
     await roll_out(tree["region"], "region", "1")
     assert (await carry(tree, "region", THEIRS))[0] == payloads(*first.platforms)
@@ -120,7 +122,7 @@ async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requ
     assert (await carry(tree, "region", THEIRS, **options))[0] == payloads(second.platforms[0])
 
 
-async def test_silent_zone_gets_the_platforms_of_nodes_that_it_may_have_added(tree: Tree) -> None:
+async def test_silent_zone_gets_the_platforms_of_nodes_that_it_may_have_added(tree: ControllerTree) -> None:
     image, state = await publish(tree, "1"), tree["region"].replica.state
     await add_node(tree, "n1", "aarch64")
     await roll_out(tree["region"], "region", "1")
@@ -142,7 +144,7 @@ async def test_export_includes_a_payload_whose_download_finishes_late(tmp_path: 
     assert [each.digest for each in choice.included] == [layer]
 
 
-async def test_image_layers_are_available_only_to_the_declaring_domain(tree: Tree) -> None:
+async def test_image_layers_are_available_only_to_the_declaring_domain(tree: ControllerTree) -> None:
     spec = await publish(tree, "1", THEIRS)
     rights = tree["global"].host.payload_rights
     for domain, is_allowed in ((THEIRS, True), (OURS, False)):

@@ -27,7 +27,7 @@ from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 Chain = Sequence[signing_key_pb2.RootSuccession]
@@ -44,7 +44,7 @@ class Gap:
     """The root's controller, the roots it knows, and a zone that is told of it by file."""
 
     directory: Path
-    federation: Federation
+    federation: UnlinkedFederation
     top: Controller
     zone: Controller
     roots: list[Ed25519Signer]
@@ -104,7 +104,7 @@ class Gap:
 @pytest.fixture
 async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
     """A federation whose root was rotated twice."""
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         top = await federation.start_root()
         zone = federation.add(ZONE_CONTROL, ZONE, top.name)
         await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)

@@ -20,7 +20,7 @@ from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
 from tests.support.fakes.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 ZONE = "edge-a1"
 EXISTS = facts_pb2.Existence(exists=True)
@@ -36,7 +36,7 @@ async def write(controller: Controller, domain: str, subject: str, **aspects: An
 
 
 async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         root = await federation.start_root()
         await federation.start_below(root, "edge-a1-control", ZONE)
         for number, component in enumerate(("gateway", "gateway", "app", "app")):

@@ -6,10 +6,10 @@ import pytest
 
 from controller.sync.link_scope import get_link_scope
 from federation.errors import NotFound
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 
 
-async def test_domain_without_a_controller_is_not_a_peer(childless: Tree) -> None:
+async def test_domain_without_a_controller_is_not_a_peer(childless: ControllerTree) -> None:
     root = childless["global"]
     record = root.state.authority.records["zone"]
     record.ClearField("controller")

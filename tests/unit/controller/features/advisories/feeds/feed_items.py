@@ -9,7 +9,7 @@ from tools.lab.waiting import until
 KINDS = (attention_pb2.ATTENTION_KIND_FEED_STALE, attention_pb2.ATTENTION_KIND_FEED_UPDATE_FAILED)
 
 
-async def items_say(place: Controller, *texts: str) -> None:
+async def wait_for_feed_items(place: Controller, *texts: str) -> None:
     async def matching() -> bool:
         reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
         said = [each.cause for each in reply.items if each.kind in KINDS]

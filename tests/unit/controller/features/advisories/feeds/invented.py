@@ -5,24 +5,24 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from tests.support.builders.advisories import affected, record
-from tests.support.builders.feeds import archive_of
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_zip
 
 
-def flaw(id_: str, day: int, *ecosystems: str, **fields: Any) -> bytes:
+def fir_advisory(id_: str, day: int, *ecosystems: str, **fields: Any) -> bytes:
     """Returns a record about the package "fir" that was modified on a day of January 2024."""
-    entries = (affected(each, "fir", "introduced=0 fixed=2") for each in ecosystems or ["PyPI"])
-    return record(id_, *entries, modified=f"2024-01-{day:02}T00:00:00Z", **fields)
+    entries = (osv_affected(each, "fir", "introduced=0 fixed=2") for each in ecosystems or ["PyPI"])
+    return osv_record(id_, *entries, modified=f"2024-01-{day:02}T00:00:00Z", **fields)
 
 
-def archive(day: int, count: int, *more: bytes, size_bytes: int = 0) -> bytes:
+def pypi_archive(day: int, count: int, *more: bytes, size_bytes: int = 0) -> bytes:
     """Returns an archive of PyPI whose last record is of a day. Its first one has bytes that do not compress."""
     noise = random.Random(0).randbytes(size_bytes).hex()
     days = enumerate([*[1] * (count - 1), day])
-    return archive_of([*(flaw(f"P-{n}", d, details="" if n else noise) for n, d in days), *more])
+    return build_zip([*(fir_advisory(f"P-{n}", d, details="" if n else noise) for n, d in days), *more])
 
 
-def summary(feeds: Any) -> dict[str, tuple[int, int | None]]:
+def feed_summary(feeds: Any) -> dict[str, tuple[int, int | None]]:
     """Returns the number of advisories and the day of each feed."""
     return {
         each.ecosystem: (

@@ -22,16 +22,16 @@ from souverix.payloads.link_limits import LinkLimits
 from souverix.v1 import controller_pb2
 from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
 from souverix.v1.domain_pb2 import DomainSpec
-from tests.support.builders.feeds import import_at
-from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
+from tests.support.builders.feeds import import_feed
+from tests.unit.controller.features.advisories.feeds.invented import feed_summary, fir_advisory, pypi_archive
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.features.supply.sboms import running
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.sync.blob_steps import describe
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.sync.blob_steps import write_domain_description
 from tools.lab.waiting import until
 
-GO = flaw("G", 2, "Go")
+GO = fir_advisory("G", 2, "Go")
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +40,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def feeds_at(place: Controller) -> Any:
-    return summary(place.host.get(LiveFeeds).list_feeds())
+    return feed_summary(place.host.get(LiveFeeds).list_feeds())
 
 
 async def has(place: Controller, **feeds: Any) -> None:
@@ -49,10 +49,10 @@ async def has(place: Controller, **feeds: Any) -> None:
 
 async def run(zone: Controller, kind: str) -> None:
     """Adds a node that runs a package of a type, and waits until its SBOM is read."""
-    sbom = await running.upload(zone, running.complete(f"pkg:{kind}/fir@1"))
-    await running.declare(zone, zone.config.controller.domain, kind, sbom=sbom)
+    sbom = await running.upload_sbom(zone, running.complete_sbom(f"pkg:{kind}/fir@1"))
+    await running.declare_release(zone, zone.config.controller.domain, kind, sbom=sbom)
     await running.add_node(zone, kind)
-    await running.measure(zone, kind, running.web(kind))
+    await running.report_components(zone, kind, running.web_state(kind))
     await is_read(zone, kind)
 
 
@@ -88,19 +88,19 @@ async def carry(source: Controller, to: Controller, **fields: Any) -> int:
 
 
 async def test_link_sends_needed_feeds_and_then_deltas(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
         zone.config = replace(zone.config, uplink=LinkLimits(max_kib_per_s=100_000))
         await tree.start()
         # The region cannot see what the zone needs.
-        await describe(zone, DomainSpec(restricted_data=["DATA_KIND_BLOBS"]))
+        await write_domain_description(zone, DomainSpec(restricted_data=["DATA_KIND_BLOBS"]))
         await run(zone, "pypi")
         assert not zone.host.get(LiveFeeds).store.path.exists()
-        await import_at(top.stub, archive(1, 3, GO, size_bytes=50_000))
+        await import_feed(top.stub, pypi_archive(1, 3, GO, size_bytes=50_000))
         await has(zone, PyPI=(3, 1))
-        await import_at(zone.stub, flaw("OWN", 9))
-        await import_at(top.stub, archive(2, 4, size_bytes=50_000))
+        await import_feed(zone.stub, fir_advisory("OWN", 9))
+        await import_feed(top.stub, pypi_archive(2, 4, size_bytes=50_000))
         await has(zone, PyPI=(5, 2))
         assert 0 < read_usage(zone.config.controller.data_dir).carried_bytes < 70_000
 
@@ -121,29 +121,29 @@ async def test_pack_respects_the_daily_quota_and_resumes_after_a_feed_change(
 ) -> None:
     day = SimpleNamespace(now=lambda zone: datetime(2030, 1, 1, tzinfo=zone))
     monkeypatch.setattr(limited_link, "datetime", day)
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         limits = LinkLimits(max_kib_per_s=200, max_mib_per_day=0.1)
         top, zone = tree.add("global"), tree.add("zone", "global")
         zone.config = replace(zone.config, uplink=limits)
         await tree.start()
         await run(zone, "pypi")
-        await import_at(top.stub, archive(1, 3, size_bytes=170_000))
+        await import_feed(top.stub, pypi_archive(1, 3, size_bytes=170_000))
         await until(lambda: "has been reached" in str(zone.host.get(LiveFeeds).postponed), "the limit")
         assert not feeds_at(zone)
-        await import_at(top.stub, flaw("NEW", 2))
+        await import_feed(top.stub, fir_advisory("NEW", 2))
         day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)
         await has(zone, PyPI=(4, 1))
 
 
 async def test_bundles_carry_feeds_and_recover_from_missed_packs(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region", sync=SyncSection(mode="manual"))
         await tree.start()
         await until(lambda: zone.links.parent is None, "the end of the first session")
-        await import_at(top.stub, archive(1, 3, GO, size_bytes=MIN_VOLUME_BYTES))
+        await import_feed(top.stub, pypi_archive(1, 3, GO, size_bytes=MIN_VOLUME_BYTES))
         await run(zone, "pypi")
-        await import_at(region.stub, GO)
+        await import_feed(region.stub, GO)
         await carry(zone, region)
         await has(region, PyPI=(3, 1), Go=(1, 2))
         assert not await carry(region, zone, without_payloads=["all"])
@@ -158,21 +158,21 @@ async def test_bundles_carry_feeds_and_recover_from_missed_packs(tmp_path: Path)
         assert (await take(zone, second)).outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
         assert not zone.host.payloads.store.list_retained()
 
-        await import_at(zone.stub, flaw("OWN", 9))
+        await import_feed(zone.stub, fir_advisory("OWN", 9))
         assert not await carry(zone, region)
         await region.stop()
         await region.start()
         assert not await carry(region, zone)
-        await import_at(region.stub, archive(2, 4))
+        await import_feed(region.stub, pypi_archive(2, 4))
         (late,) = await export(region, zone)
-        await import_at(region.stub, archive(3, 5))
+        await import_feed(region.stub, pypi_archive(3, 5))
         assert await carry(region, zone) < 1000
         await take(zone, late)
         assert (feeds_at(zone), feeds_at(region)["PyPI"]) == ({"PyPI": (6, 3)}, (5, 3))
 
 
 async def test_child_gets_the_feeds_for_its_nodes_without_requesting_them(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         sibling = tree.add("sibling", "global")
         await tree.start()
@@ -181,7 +181,7 @@ async def test_child_gets_the_feeds_for_its_nodes_without_requesting_them(tmp_pa
         await run(sibling, "golang")
         await is_read(top, "golang")
         await zone.stop()
-        await import_at(top.stub, archive(1, 3, GO))
+        await import_feed(top.stub, pypi_archive(1, 3, GO))
         (volume,) = await export(top, zone)
         await top.stop()
         await zone.start()

@@ -10,13 +10,13 @@ from typing import Any
 
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.scheduling.steady_clock import utc_now
-from tests.support.builders.advisories import affected, record
-from tests.support.builders.feeds import archive_of, import_at
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_zip, import_feed
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.advisories.feeds.feed_items import items_say
-from tests.unit.controller.features.advisories.feeds.invented import archive
-from tests.unit.controller.features.supply.sboms.running import complete
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.advisories.feeds.feed_items import wait_for_feed_items
+from tests.unit.controller.features.advisories.feeds.invented import pypi_archive
+from tests.unit.controller.features.supply.sboms.running import complete_sbom
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
 
 
@@ -29,21 +29,21 @@ async def test_cli_imports_and_lists_feeds(root: Controller, tmp_path: Path) -> 
         return await run("create", "advisories", str(path), *options)
 
     assert "create advisories FILE" in (await run("get", "feeds")).err
-    damaged = await create(archive(1, 3)[:-9])
+    damaged = await create(pypi_archive(1, 3)[:-9])
     assert damaged.exit_code
     assert "no advisories were imported: the archive is corrupt" in damaged.err
-    good = await create(archive(1, 3, b"{"))
+    good = await create(pypi_archive(1, 3, b"{"))
     assert "3 new or changed" in good.out
     assert "skipped 3.json: the record is not valid JSON" in good.err
-    assert "--complete" in (await create(archive(2, 1))).err
-    assert "--complete" not in (await create(archive(2, 1), "--complete")).err
+    assert "--complete" in (await create(pypi_archive(2, 1))).err
+    assert "--complete" not in (await create(pypi_archive(2, 1), "--complete")).err
     assert re.search(r"PyPI +3 .* stale", (await run("get", "feeds")).out)
 
 
 async def test_corrupt_stored_record_raises_an_attention_item(root: Controller) -> None:
-    new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
-    await import_at(root.stub, archive_of([new]))
+    new = osv_record("NEW", osv_affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
+    await import_feed(root.stub, build_zip([new]))
     with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:
         db.execute("UPDATE advisory SET content = zeroblob(length(content))")
-    await report(root, "host", complete("pkg:pypi/fir@1"))
-    await items_say(root, "delete advisories.sqlite*")
+    await report_sbom(root, "host", complete_sbom("pkg:pypi/fir@1"))
+    await wait_for_feed_items(root, "delete advisories.sqlite*")

@@ -22,12 +22,12 @@ from controller.features.advisories.feeds.archives import InvalidFeedFile, read_
 from controller.features.advisories.feeds.importing import import_into
 from controller.features.advisories.feeds.packs import PackMergeResult, merge_pack, write_pack
 from controller.features.advisories.feeds.states import compute_stamp
-from tests.support.builders.advisories import record
-from tests.support.builders.feeds import archive_of, tar_xz_of
-from tests.unit.controller.features.advisories.feeds.invented import archive, flaw, summary
+from tests.support.builders.advisories import osv_record
+from tests.support.builders.feeds import build_tar_xz, build_zip
+from tests.unit.controller.features.advisories.feeds.invented import feed_summary, fir_advisory, pypi_archive
 
 NOW_MS = 1_800_000_000_000
-WITHDRAWAL = record("P-0", modified="2024-01-09T00:00:00Z", withdrawn="2024-01-09T00:00:00Z")
+WITHDRAWAL = osv_record("P-0", modified="2024-01-09T00:00:00Z", withdrawn="2024-01-09T00:00:00Z")
 
 
 class Store(store.FeedStore):
@@ -45,7 +45,7 @@ class Store(store.FeedStore):
 
     @property
     def has(self) -> Any:
-        return summary(self.feeds().values())
+        return feed_summary(self.feeds().values())
 
 
 @pytest.fixture
@@ -62,16 +62,16 @@ def one(stores: list[Store]) -> Store:
 
 
 def test_unreadable_record_is_reported_and_does_not_affect_others(one: Store) -> None:
-    future = record("F", modified="2999-01-01T00:00:00Z")
-    reply = one.add(archive(3, 2, b"{", future, flaw("H", 9, "Hackage")))
+    future = osv_record("F", modified="2999-01-01T00:00:00Z")
+    reply = one.add(pypi_archive(3, 2, b"{", future, fir_advisory("H", 9, "Hackage")))
     assert [each.file for each in reply.unreadable] == ["2.json", "3.json"]
     assert (reply.changed_count, reply.skipped_count, reply.feeds[0].unreadable_count) == (2, 1, 2)
     assert one.has == {"PyPI": (2, 3)}
 
 
-@pytest.mark.parametrize(("pack", "signature_bytes"), [(archive_of, 2), (tar_xz_of, 6)])
+@pytest.mark.parametrize(("pack", "signature_bytes"), [(build_zip, 2), (build_tar_xz, 6)])
 def test_corrupt_byte_never_silently_loses_or_changes_a_record(tmp_path: Path, pack: Any, signature_bytes: int) -> None:
-    records, path = [flaw("A", 1), flaw("B", 2)], tmp_path / "all.zip"
+    records, path = [fir_advisory("A", 1), fir_advisory("B", 2)], tmp_path / "all.zip"
     good = pack(records)
     for at in range(signature_bytes, len(good)):
         for bit in (1, 128):
@@ -81,10 +81,10 @@ def test_corrupt_byte_never_silently_loses_or_changes_a_record(tmp_path: Path, p
 
 
 def test_corrupt_archive_changes_nothing(one: Store) -> None:
-    one.add(archive(2, 1))
-    before, good = one.states(), archive(5, 3)
+    one.add(pypi_archive(2, 1))
+    before, good = one.states(), pypi_archive(5, 3)
     at = good.index(b"2.json") + 20
-    for bad in (good[:-9], good[:at] + bytes(9) + good[at + 9 :], b"", b"<html>", archive_of([])):
+    for bad in (good[:-9], good[:at] + bytes(9) + good[at + 9 :], b"", b"<html>", build_zip([])):
         with pytest.raises(InvalidFeedFile):
             one.add(bad)
         assert (one.states(), one.get(["P-1"])) == (before, [])
@@ -104,12 +104,12 @@ def test_import_limits_are_enforced(
     for name, value in limits.items():
         monkeypatch.setattr(module, name, value)
     with pytest.raises((InvalidFeedFile, OSError), match=said):
-        one.add(archive(1, 9))
+        one.add(pypi_archive(1, 9))
     assert not one.has
 
 
 def test_damaged_tar_in_an_intact_xz_stream_is_rejected(one: Store) -> None:
-    tar = lzma.decompress(tar_xz_of([flaw("A", 1), flaw("B", 2)]))
+    tar = lzma.decompress(build_tar_xz([fir_advisory("A", 1), fir_advisory("B", 2)]))
     second = tar.index(b"osv/cve/1.json")
     for damaged in (tar[:second], tar[: second + 600], tar.replace(b"1.json", b"2.json")):
         with pytest.raises(InvalidFeedFile, match="corrupt"):
@@ -129,7 +129,7 @@ def test_huge_tar_member_is_rejected_before_it_is_read(one: Store, type_: bytes,
 
 def test_huge_xz_dictionary_is_rejected(one: Store) -> None:
     # The block header is at bytes 12 to 24, and 36 encodes 1 GiB (The .xz File Format, sections 3.1 and 5.3.1).
-    content = bytearray(tar_xz_of([flaw("A", 1)]))
+    content = bytearray(build_tar_xz([fir_advisory("A", 1)]))
     content[16] = 36
     content[20:24] = zlib.crc32(content[12:20]).to_bytes(4, "little")
     with pytest.raises(InvalidFeedFile, match="memory"):
@@ -138,42 +138,42 @@ def test_huge_xz_dictionary_is_rejected(one: Store) -> None:
 
 def test_global_tar_headers_are_limited(one: Store) -> None:
     header = tarfile.TarInfo.create_pax_global_header({str(key): "" for key in range(50)})
-    tar = lzma.decompress(tar_xz_of([flaw("A", 1)]))
+    tar = lzma.decompress(build_tar_xz([fir_advisory("A", 1)]))
     with pytest.raises(InvalidFeedFile, match="invalid member header"):
         one.add(lzma.compress(header + tar, preset=0))
 
 
 def test_concatenated_xz_streams_are_read(tmp_path: Path) -> None:
     records, path = [random.Random(1).randbytes(200_000), b"{}"], tmp_path / "all.tar.xz"
-    tar = lzma.decompress(tar_xz_of(records))
+    tar = lzma.decompress(build_tar_xz(records))
     path.write_bytes(lzma.compress(tar[:700], preset=0) + lzma.compress(tar[700:], preset=0))
     assert [content for _, content in read_records(path)] == records
 
 
 def test_zip64_archive_is_read(one: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 2)
-    assert b"PK\x06\x06" in (content := archive(1, 3))
+    assert b"PK\x06\x06" in (content := pypi_archive(1, 3))
     assert one.add(content).changed_count == 3
 
 
 def test_only_a_complete_archive_refreshes_a_feed(one: Store) -> None:
-    one.add(flaw("ONE", 20))
+    one.add(fir_advisory("ONE", 20))
     assert one.has == {"PyPI": (1, None)}
-    one.add(archive(3, 10, flaw("BOTH", 2, "PyPI", "Maven")))
+    one.add(pypi_archive(3, 10, fir_advisory("BOTH", 2, "PyPI", "Maven")))
     assert one.has == {"PyPI": (12, 3), "Maven": (1, None)}
-    one.add(flaw("ONE", 21))
-    assert one.add(archive(22, 2)).partial_ecosystems == ["PyPI"]
+    one.add(fir_advisory("ONE", 21))
+    assert one.add(pypi_archive(22, 2)).partial_ecosystems == ["PyPI"]
     assert one.has["PyPI"] == (12, 3)
-    one.add(archive(22, 2), complete=True)
-    one.add(archive(23, 2))
-    one.add(archive(3, 10))
+    one.add(pypi_archive(22, 2), complete=True)
+    one.add(pypi_archive(23, 2))
+    one.add(pypi_archive(3, 10))
     assert one.has["PyPI"] == (12, 23)
 
 
 def test_small_local_import_does_not_hide_the_age_of_the_upstream_feed(stores: list[Store]) -> None:
     top, zone, _ = stores
-    zone.add(archive(20, 1))
-    top.add(archive(3, 10))
+    zone.add(pypi_archive(20, 1))
+    top.add(pypi_archive(3, 10))
     zone.take(top.pack_for(zone))
     assert zone.has == {"PyPI": (10, 3)}
 
@@ -181,7 +181,7 @@ def test_small_local_import_does_not_hide_the_age_of_the_upstream_feed(stores: l
 @pytest.mark.parametrize("order", [1, -1])
 def test_withdrawal_without_packages_is_stored_and_replicated(stores: list[Store], order: int) -> None:
     top, zone, _ = stores
-    for content in [archive(1, 1), archive_of([WITHDRAWAL, flaw("B", 8)])][::order]:
+    for content in [pypi_archive(1, 1), build_zip([WITHDRAWAL, fir_advisory("B", 8)])][::order]:
         top.add(content)
         zone.take(top.pack_for(zone))
     for each in (top, zone):
@@ -191,17 +191,17 @@ def test_withdrawal_without_packages_is_stored_and_replicated(stores: list[Store
 
 
 def test_advisory_is_found_only_by_its_current_names(one: Store) -> None:
-    one.add(flaw("A", 1, aliases=["CVE-1"]))
-    one.add(flaw("A", 2, "Go", aliases=["CVE-2"]))
+    one.add(fir_advisory("A", 1, aliases=["CVE-1"]))
+    one.add(fir_advisory("A", 2, "Go", aliases=["CVE-2"]))
     assert one.find_by_any_id(["CVE-1"]) == one.find_by_packages("PyPI", ["fir"]) == []
     assert one.find_by_any_id(["cve-2"]) == one.find_by_packages("Go", ["fir"]) == one.get(["A"]) != []
 
 
 def test_pack_without_its_base_does_not_complete_a_feed(stores: list[Store]) -> None:
     top, zone, restored = stores
-    top.add(archive(1, 3))
+    top.add(pypi_archive(1, 3))
     zone.take(first := top.pack_for(zone))
-    top.add(archive(2, 4))
+    top.add(pypi_archive(2, 4))
     assert restored.take(top.pack_for(zone)) == ("PyPI", False, frozenset({"P-3"}))
     with pytest.raises(InvalidFeedFile):
         restored.take(first[:-9])
@@ -218,7 +218,7 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
         id_, day = f"A-{chance.randrange(12)}", chance.randint(1, 5)
         newest[id_] = max(day, newest.get(id_, 0))
         sender, other = chance.sample(stores, 2)
-        sender.add(flaw(id_, day, summary=str(step)))
+        sender.add(fir_advisory(id_, day, summary=str(step)))
         packs.append(sender.pack_for(other))
         chance.choice(stores).take(chance.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
@@ -231,4 +231,4 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
 def test_a_corrupt_file_leaves_no_feeds(one: Store) -> None:
     one.path.write_bytes(b"x" * 5000)
     assert not one.has
-    assert one.add(archive(1, 1)).changed_count == 1
+    assert one.add(pypi_archive(1, 1)).changed_count == 1

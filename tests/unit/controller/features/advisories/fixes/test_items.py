@@ -21,23 +21,23 @@ from souverix.internal.v1 import receivers_pb2
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, policy_pb2, rollout_pb2
-from tests.support.builders.advisories import affected, record
+from tests.support.builders.advisories import osv_affected, osv_record
 from tests.unit.controller.features.advisories.fixes.flawed import (
     FACTORY,
-    exempt,
-    flaw,
-    limit,
-    publish,
-    release,
-    runs,
+    create_exemption,
+    declare_releases,
+    import_advisories,
+    lib_advisory,
+    report_running_version,
     sbom_of,
-    signed,
-    to,
+    set_severity_limit,
+    signed_payload_fields,
+    web_target,
 )
-from tests.unit.controller.features.advisories.queries import items
+from tests.unit.controller.features.advisories.queries import wait_for_items
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
-from tests.unit.controller.features.supply.sboms.running import complete, measure, upload, web
-from tests.unit.controller.features.supply.supplied import report, verify_controller
+from tests.unit.controller.features.supply.sboms.running import complete_sbom, report_components, upload_sbom, web_state
+from tests.unit.controller.features.supply.supplied import report_sbom, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
@@ -45,15 +45,15 @@ from tools.lab.waiting import until
 async def create_policy(root: Controller, name: str, version: str, **fields: Any) -> None:
     domain, policy = name.split("/")
     await root.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=to(version) | fields)
+        policy_pb2.CreatePolicyRequest(domain=domain, policy_id=policy, spec=web_target(version) | fields)
     )
 
 
 def incomplete(purl: str) -> bytes:
-    return complete(purl).replace(b'"complete"', b'"incomplete"')
+    return complete_sbom(purl).replace(b'"complete"', b'"incomplete"')
 
 
-def ended(root: Controller, announced: list[Any]) -> int:
+def count_resolved_alerts(root: Controller, announced: list[Any]) -> int:
     """Returns of how many items a webhook would announce the end."""
     feed, record = root.host.get(AttentionFeed), receivers_pb2.WebhookRecord(open=announced)
     return len(Announcements(record, 0).due_notifications((), feed.queue, 0, complete=True, may_exist=feed.may_exist))
@@ -61,12 +61,12 @@ def ended(root: Controller, announced: list[Any]) -> int:
 
 async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resolves_the_item(root: Controller) -> None:
     await verify_controller(root, FACTORY)
-    await release(root, "1", "2")
+    await declare_releases(root, "1", "2")
     await add_nodes(root, "bare", "n1")
-    await runs(root, "n1", "1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await report_running_version(root, "n1", "1")
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
 
-    (item,) = await items(root, 1, "create policy")
+    (item,) = await wait_for_items(root, 1, "create policy")
     assert (item.title, item.node_count) == ("global has CVE-2026-1001 in web", 1)
     assert item.cause == "severity high; lib 1 (fixed in 2) on 1 node; web 2 fixes it"
     assert item.next_step == "souverixctl create policy global/fix-web --version web=2 --wave 10%"
@@ -78,36 +78,36 @@ async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resol
         "wave": "10%",
     }
     await create_policy(root, "global/fix-web", "2", strategy={"waves": [{"percent": 10}]})
-    await items(root, 1, "rollout status global/fix-web")
+    await wait_for_items(root, 1, "rollout status global/fix-web")
     await until(lambda: read_assignment(root.state, "global", "nodes/n1").steps, "the update")
-    await runs(root, "n1", "2")
-    await items(root, 0)
+    await report_running_version(root, "n1", "2")
+    await wait_for_items(root, 0)
     await root.clock.advance(seconds=90)
     request = rollout_pb2.GetRolloutRequest(name="domains/global/policies/fix-web")
     assert (await root.stub.GetRollout(request)).rollout.complete
-    assert ended(root, [item]) == 1
+    assert count_resolved_alerts(root, [item]) == 1
     assert not read_assignment(root.state, "global", "nodes/bare").steps
 
 
 async def test_each_declaration_that_supplies_the_version_is_offered_in_turn(root: Controller) -> None:
     async def override(version: str) -> None:
-        node = node_pb2.Node(name="nodes/n2", desired_state=to(version))
+        node = node_pb2.Node(name="nodes/n2", desired_state=web_target(version))
         await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node))
 
     await verify_controller(root, FACTORY)
-    await release(root, "1", "2")
-    await runs(root, "n1", "1")
-    await runs(root, "n2", "1")
+    await declare_releases(root, "1", "2")
+    await report_running_version(root, "n1", "1")
+    await report_running_version(root, "n2", "1")
     await create_policy(root, "global/web", "1")
     await override("1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
 
-    await items(root, 1, "souverixctl set policy global/web --version web=2 --wave 10%")
-    policy = policy_pb2.Policy(name="domains/global/policies/web", spec=to("2"))
+    await wait_for_items(root, 1, "souverixctl set policy global/web --version web=2 --wave 10%")
+    policy = policy_pb2.Policy(name="domains/global/policies/web", spec=web_target("2"))
     await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy))
-    await items(root, 1, "souverixctl set desired-state n2 --version web=2")
+    await wait_for_items(root, 1, "souverixctl set desired-state n2 --version web=2")
     await override("2")
-    await items(root, 1, "souverixctl command apply-desired n2")
+    await wait_for_items(root, 1, "souverixctl command apply-desired n2")
 
 
 @pytest.mark.parametrize(
@@ -122,9 +122,9 @@ async def test_a_zone_patches_an_inherited_version_unless_it_is_enforced(
     root: Controller, home: str, enforced: bool, expected: str
 ) -> None:
     await root.declare("zone")
-    await release(root, "1", "2", "3")
+    await declare_releases(root, "1", "2", "3")
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="zone", node_id="n1", spec={"tags": ["shop"]}))
-    await runs(root, "n1", "1", "zone")
+    await report_running_version(root, "n1", "1", "zone")
     await create_policy(root, "zone/fix-web", "3", tags=["trial"])
     await create_policy(root, "global/web", "1", tags=["shop"], enforced=enforced, strategy={"max_unavailable": 1})
 
@@ -145,8 +145,8 @@ async def test_no_zone_patch_replaces_a_later_inherited_version(
     root: Controller, trial: dict[str, Any], expected: str
 ) -> None:
     await root.declare("zone")
-    await release(root, "1", "2", "3")
-    await runs(root, "n1", "1", "zone")
+    await declare_releases(root, "1", "2", "3")
+    await report_running_version(root, "n1", "1", "zone")
     await create_policy(root, "global/web", "1")
     await create_policy(root, "global/trial", "3", tags=["trial"], **trial)
 
@@ -157,40 +157,44 @@ async def test_no_zone_patch_replaces_a_later_inherited_version(
 
 async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: Controller) -> None:
     await verify_controller(root, FACTORY)
-    await release(root, "1", "2", "3")
-    await runs(root, "n1", "2")
-    await publish(root, flaw(1001, "introduced=2 fixed=4"), flaw(1002, "introduced=6 fixed=7"))
-    await items(root, 1, "no later release of web is known to fix the vulnerability souverixctl get affected-nodes")
-    await release(root, "4", sbom=None)
-    await items(root, 1, "cannot determine whether web 4 is affected: no SBOM souverixctl get")
-    await release(root, "5", payload_signature=None)
-    await items(root, 1, "web 5 would fix the vulnerability, but is not verified souverixctl get")
-    await release(root, "6")
-    await items(root, 1, "web 6 fixes it, but is affected by CVE-2026-1002 souverixctl create")
-    await limit(root, "LOW", allow_incomplete_scan=True)
-    await items(root, 1, "the severity limit of domain global is low souverixctl get")
-    await release(root, "10", "9")
-    await items(root, 1, "--version web=9 ")
-    image = complete("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
-    await release(root, "8", sbom=await upload(root, image))
-    await items(root, 1, "web 8 fixes it based on incomplete data (no feed for npm) souverixctl create")
+    await declare_releases(root, "1", "2", "3")
+    await report_running_version(root, "n1", "2")
+    await import_advisories(
+        root, lib_advisory(1001, "introduced=2 fixed=4"), lib_advisory(1002, "introduced=6 fixed=7")
+    )
+    await wait_for_items(
+        root, 1, "no later release of web is known to fix the vulnerability souverixctl get affected-nodes"
+    )
+    await declare_releases(root, "4", sbom=None)
+    await wait_for_items(root, 1, "cannot determine whether web 4 is affected: no SBOM souverixctl get")
+    await declare_releases(root, "5", payload_signature=None)
+    await wait_for_items(root, 1, "web 5 would fix the vulnerability, but is not verified souverixctl get")
+    await declare_releases(root, "6")
+    await wait_for_items(root, 1, "web 6 fixes it, but is affected by CVE-2026-1002 souverixctl create")
+    await set_severity_limit(root, "LOW", allow_incomplete_scan=True)
+    await wait_for_items(root, 1, "the severity limit of domain global is low souverixctl get")
+    await declare_releases(root, "10", "9")
+    await wait_for_items(root, 1, "--version web=9 ")
+    image = complete_sbom("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
+    await declare_releases(root, "8", sbom=await upload_sbom(root, image))
+    await wait_for_items(root, 1, "web 8 fixes it based on incomplete data (no feed for npm) souverixctl create")
 
 
 async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await root.declare("zone")
-    await release(root, "1", "2")
-    await report(root, "host", sbom_of("1"))
+    await declare_releases(root, "1", "2")
+    await report_sbom(root, "host", sbom_of("1"))
     for node, domain in {"n1": "global", "z1": "zone", "z2": "zone"}.items():
-        await runs(root, node, "1", domain)
-    await publish(
+        await report_running_version(root, node, "1", domain)
+    await import_advisories(
         root,
-        flaw(1001, "introduced=0 fixed=2", ""),
-        flaw(1002, "introduced=0"),
-        flaw(1003, "introduced=0 fixed=2", "negligible"),
+        lib_advisory(1001, "introduced=0 fixed=2", ""),
+        lib_advisory(1002, "introduced=0"),
+        lib_advisory(1003, "introduced=0 fixed=2", "negligible"),
     )
 
-    found = await items(root, 3, "on 2 nodes")
+    found = await wait_for_items(root, 3, "on 2 nodes")
     assert {each.title: each.node_count for each in found} == {
         "global has CVE-2026-1001 in web": 1,
         "global has CVE-2026-1001 on hosts": 1,
@@ -198,25 +202,27 @@ async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: C
     }
     assert {each.severity for each in found} == {attention_pb2.ATTENTION_SEVERITY_MEDIUM}
     assert "create policy zone/fix-web " in found[2].next_step
-    await exempt(root, 1001, "zone")
-    assert {each.domain for each in await items(root, 2)} == {"global"}
+    await create_exemption(root, 1001, "zone")
+    assert {each.domain for each in await wait_for_items(root, 2)} == {"global"}
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
-    await items(root, 1, "on hosts")
+    await wait_for_items(root, 1, "on hosts")
 
 
 async def test_more_severe_vulnerability_displaces_an_item_without_resolving_it(root: Controller) -> None:
-    await report(root, "host", sbom_of("1"))
-    await publish(root, *(flaw(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5)))
-    before = await items(root, MAX_ITEMS + 1, "not listed individually: 5 (")
-    await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
-    after = await items(root, MAX_ITEMS + 1, "not listed individually: 6 (")
+    await report_sbom(root, "host", sbom_of("1"))
+    await import_advisories(
+        root, *(lib_advisory(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5))
+    )
+    before = await wait_for_items(root, MAX_ITEMS + 1, "not listed individually: 5 (")
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2", "CRITICAL"))
+    after = await wait_for_items(root, MAX_ITEMS + 1, "not listed individually: 6 (")
     assert after[0].severity == attention_pb2.ATTENTION_SEVERITY_CRITICAL
-    assert ended(root, before) == 0
+    assert count_resolved_alerts(root, before) == 0
 
 
 async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: Controller) -> None:
-    await release(root, "1")
-    await release(
+    await declare_releases(root, "1")
+    await declare_releases(
         root,
         "2",
         sbom={
@@ -225,22 +231,22 @@ async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: 
             "size_bytes": len(sbom_of("2")),
         },
     )
-    await runs(root, "other", "1", digest="")
-    await runs(root, "n1", "1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    await items(
+    await report_running_version(root, "other", "1", digest="")
+    await report_running_version(root, "n1", "1")
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    await wait_for_items(
         root, 1, "whether web 2 is affected: the SBOM has not been received or indexed yet (for an air-gapped site"
     )
-    await runs(root, "n1", "2")
-    await items(root, 1, "the currently installed version")
-    await upload(root, sbom_of("2"))
-    await items(root, 0)
+    await report_running_version(root, "n1", "2")
+    await wait_for_items(root, 1, "the currently installed version")
+    await upload_sbom(root, sbom_of("2"))
+    await wait_for_items(root, 0)
 
 
 async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
-    await report(root, "host", sbom_of("1"))
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    announced = await items(root, 1)
+    await report_sbom(root, "host", sbom_of("1"))
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    announced = await wait_for_items(root, 1)
     await root.stop()
 
     async def missing(*_: Any) -> bool:
@@ -249,13 +255,13 @@ async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pyt
     with monkeypatch.context() as patch:
         patch.setattr(LiveSboms, "_process", missing)
         await root.start()
-        assert ended(root, announced) == 0
-        await items(root, 0)
-        assert ended(root, announced) == 0
-    assert [each.id for each in await items(root, 1)] == [announced[0].id]
-    await report(root, "host", sbom_of("2"), 2)
-    await items(root, 0)
-    assert ended(root, announced) == 1
+        assert count_resolved_alerts(root, announced) == 0
+        await wait_for_items(root, 0)
+        assert count_resolved_alerts(root, announced) == 0
+    assert [each.id for each in await wait_for_items(root, 1)] == [announced[0].id]
+    await report_sbom(root, "host", sbom_of("2"), 2)
+    await wait_for_items(root, 0)
+    assert count_resolved_alerts(root, announced) == 1
 
 
 @pytest.mark.parametrize(
@@ -264,93 +270,106 @@ async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pyt
 async def test_item_is_resolved_by_an_exemption_but_not_by_a_release_with_unknown_packages(
     root: Controller, sbom: bytes | None
 ) -> None:
-    await release(root, "1", "3")
-    await release(root, "2", sbom=await upload(root, sbom) if sbom else None)
-    await runs(root, "n1", "1")
-    await runs(root, "n2", "1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=0 fixed=3"))
-    announced = await items(root, 2, "on 2 nodes")
-    await runs(root, "n1", "2")
-    await items(root, 2, "on 1 node")
-    await runs(root, "n2", "3")
-    await items(root, 2, "on 1 node; cannot determine whether the currently installed")
-    assert ended(root, announced) == 0
-    await exempt(root, 1001)
-    await items(root, 1, "CVE-2026-1002")
-    await runs(root, "n1", "3")
-    await items(root, 0)
-    assert ended(root, announced) == 2
+    await declare_releases(root, "1", "3")
+    await declare_releases(root, "2", sbom=await upload_sbom(root, sbom) if sbom else None)
+    await report_running_version(root, "n1", "1")
+    await report_running_version(root, "n2", "1")
+    await import_advisories(
+        root, lib_advisory(1001, "introduced=0 fixed=2"), lib_advisory(1002, "introduced=0 fixed=3")
+    )
+    announced = await wait_for_items(root, 2, "on 2 nodes")
+    await report_running_version(root, "n1", "2")
+    await wait_for_items(root, 2, "on 1 node")
+    await report_running_version(root, "n2", "3")
+    await wait_for_items(root, 2, "on 1 node; cannot determine whether the currently installed")
+    assert count_resolved_alerts(root, announced) == 0
+    await create_exemption(root, 1001)
+    await wait_for_items(root, 1, "CVE-2026-1002")
+    await report_running_version(root, "n1", "3")
+    await wait_for_items(root, 0)
+    assert count_resolved_alerts(root, announced) == 2
 
 
 async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None:
-    await report(root, "host", complete("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    announced = await items(root, 1)
+    await report_sbom(root, "host", complete_sbom("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    announced = await wait_for_items(root, 1)
     await root.stop()
     for each in root.config.controller.data_dir.glob("advisories.sqlite*"):
         each.unlink()
     await root.start()
-    await items(root, 0)
-    assert ended(root, announced) == 0
-    await publish(root, record("NPM-1", affected("npm", "left", "introduced=0 fixed=2.0.0")))
-    await items(root, 1, "NPM-1")
-    assert ended(root, announced) == 0
+    await wait_for_items(root, 0)
+    assert count_resolved_alerts(root, announced) == 0
+    await import_advisories(root, osv_record("NPM-1", osv_affected("npm", "left", "introduced=0 fixed=2.0.0")))
+    await wait_for_items(root, 1, "NPM-1")
+    assert count_resolved_alerts(root, announced) == 0
 
 
 async def test_suggested_release_must_support_the_node_platforms(root: Controller) -> None:
     async def release_for(version: str, architecture: str) -> None:
         digest = sha256_digest(version.encode())
         content = {"platform": {"architecture": architecture}, "digest": digest}
-        await release(root, version, platforms=[content], **signed(platform_list([(architecture, digest)]).encode()))
+        await declare_releases(
+            root,
+            version,
+            platforms=[content],
+            **signed_payload_fields(platform_list([(architecture, digest)]).encode()),
+        )
 
     await verify_controller(root, FACTORY)
-    await release(root, "1")
-    await runs(root, "n1", "1")
+    await declare_releases(root, "1")
+    await report_running_version(root, "n1", "1")
     inventory = observation_pb2.Inventory(architecture="aarch64")
     await root.submit(lambda p: p.write("global", "nodes/n1", INVENTORY, inventory, principal="node:n1"))
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     await release_for("2", "amd64")
-    await items(root, 1, "web 2 would fix the vulnerability, but is not available for arm64 souverixctl get")
+    await wait_for_items(root, 1, "web 2 would fix the vulnerability, but is not available for arm64 souverixctl get")
     await release_for("3", "arm64")
-    await items(root, 1, "--version web=3 ")
+    await wait_for_items(root, 1, "--version web=3 ")
 
 
 async def test_item_is_resolved_by_a_listed_fix_or_a_complete_sbom_without_the_package(root: Controller) -> None:
-    later = {"n1": incomplete("pkg:pypi/lib@2"), "n2": complete("pkg:pypi/other@1")}
+    later = {"n1": incomplete("pkg:pypi/lib@2"), "n2": complete_sbom("pkg:pypi/other@1")}
     for node in later:
-        await report(root, node, sbom_of("1"))
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    await items(root, 1, "on 2 nodes")
+        await report_sbom(root, node, sbom_of("1"))
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    await wait_for_items(root, 1, "on 2 nodes")
     for node, sbom in later.items():
-        await report(root, node, sbom, 2)
-    await items(root, 0)
+        await report_sbom(root, node, sbom, 2)
+    await wait_for_items(root, 0)
 
 
 async def test_vulnerability_in_two_components_raises_two_independent_items(root: Controller) -> None:
     await verify_controller(root, FACTORY)
-    await release(root, "1", "2")
+    await declare_releases(root, "1", "2")
     spec = artifact_pb2.ArtifactSpec(
-        kind="ARTIFACT_KIND_FILES", component="db", version="1", sbom=await upload(root, sbom_of("1")), **signed(b"db")
+        kind="ARTIFACT_KIND_FILES",
+        component="db",
+        version="1",
+        sbom=await upload_sbom(root, sbom_of("1")),
+        **signed_payload_fields(b"db"),
     )
     await root.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db-1", spec=spec))
-    db = web("1", name="db", digest=spec.digest)
-    await runs(root, "n1", "1")
-    await measure(root, "n1", web("1"), db)
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    of_db, of_web = await items(root, 2, "--version web=2")
+    db = web_state("1", name="db", digest=spec.digest)
+    await report_running_version(root, "n1", "1")
+    await report_components(root, "n1", web_state("1"), db)
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    of_db, of_web = await wait_for_items(root, 2, "--version web=2")
     assert "no later release of db" in of_db.cause
-    await measure(root, "n1", web("2"), db)
-    await items(root, 1, "CVE-2026-1001 in db")
-    assert (ended(root, [of_db]), ended(root, [of_web])) == (0, 1)
+    await report_components(root, "n1", web_state("2"), db)
+    await wait_for_items(root, 1, "CVE-2026-1001 in db")
+    assert (count_resolved_alerts(root, [of_db]), count_resolved_alerts(root, [of_web])) == (0, 1)
 
 
 async def test_two_vulnerabilities_in_a_component_share_a_rollout_and_resolve_separately(root: Controller) -> None:
     await verify_controller(root, FACTORY)
-    await release(root, "1", "2", "3")
-    await runs(root, "n1", "1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=0 fixed=3"))
-    first, second = await items(root, 2, "(fixed in 2) on 1 node; web 3 fixes it")
+    await declare_releases(root, "1", "2", "3")
+    await report_running_version(root, "n1", "1")
+    await import_advisories(
+        root, lib_advisory(1001, "introduced=0 fixed=2"), lib_advisory(1002, "introduced=0 fixed=3")
+    )
+    first, second = await wait_for_items(root, 2, "(fixed in 2) on 1 node; web 3 fixes it")
     assert first.next_step == second.next_step
-    await runs(root, "n1", "2")
-    await items(root, 1, "CVE-2026-1002")
-    assert (ended(root, [first]), ended(root, [second])) == (1, 0)
+    await report_running_version(root, "n1", "2")
+    await wait_for_items(root, 1, "CVE-2026-1002")
+    assert (count_resolved_alerts(root, [first]), count_resolved_alerts(root, [second])) == (1, 0)

@@ -18,23 +18,23 @@ from controller.fleet.supply.trust import effective_policy, load_supply_trust
 from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2, vex_pb2, vulnerability_pb2
-from tests.support.builders.advisories import affected, record
+from tests.support.builders.advisories import osv_affected, osv_record
 from tests.unit.controller.features.advisories.fixes.flawed import (
-    exempt,
-    flaw,
-    limit,
-    publish,
-    release,
-    runs,
+    create_exemption,
+    declare_releases,
+    import_advisories,
+    lib_advisory,
+    report_running_version,
     sbom_of,
-    to,
+    set_severity_limit,
+    web_target,
 )
-from tests.unit.controller.features.rollouts.rollout_steps import add_nodes, link
-from tests.unit.controller.features.supply.sboms.running import complete, upload
+from tests.unit.controller.features.rollouts.rollout_steps import add_nodes, write_link_state
+from tests.unit.controller.features.supply.sboms.running import complete_sbom, upload_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 REFUSED = "web 1 is affected by CVE-2026-1001 (high), but the severity limit of domain global is medium"
@@ -43,18 +43,18 @@ REFUSED = "web 1 is affected by CVE-2026-1001 (high), but the severity limit of 
 NAME = "domains/global/policies/web"
 
 
-def staged(version: str) -> policy_pb2.PolicySpec:
-    return policy_pb2.PolicySpec(strategy={"soak_time": {"seconds": 1}}, **to(version))
+def staged_policy(version: str) -> policy_pb2.PolicySpec:
+    return policy_pb2.PolicySpec(strategy={"soak_time": {"seconds": 1}}, **web_target(version))
 
 
 async def start(controller: Controller, version: str, domain: str = "global") -> None:
     await controller.stub.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=domain, policy_id="web", spec=staged(version))
+        policy_pb2.CreatePolicyRequest(domain=domain, policy_id="web", spec=staged_policy(version))
     )
 
 
 async def plan(root: Controller, version: str) -> Any:
-    return await root.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=NAME, spec=staged(version)))
+    return await root.stub.PreviewPolicy(policy_pb2.PreviewPolicyRequest(name=NAME, spec=staged_policy(version)))
 
 
 async def changes(root: Controller, version: str) -> dict[str, list[str]]:
@@ -68,13 +68,16 @@ def damage_feeds(root: Controller) -> None:
 
 
 async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities(root: Controller) -> None:
-    await release(root, "1", "3")
-    await release(root, "4", sbom=None)
-    await runs(root, "n1", "1")
-    await runs(root, "n2", "1")
+    await declare_releases(root, "1", "3")
+    await declare_releases(root, "4", sbom=None)
+    await report_running_version(root, "n1", "1")
+    await report_running_version(root, "n2", "1")
     assert await changes(root, "3") == {"2: all updates": ["unknown: this controller has no advisory feeds"]}
-    await publish(
-        root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=3", "CRITICAL"), flaw(1003, "introduced=0", "")
+    await import_advisories(
+        root,
+        lib_advisory(1001, "introduced=0 fixed=2"),
+        lib_advisory(1002, "introduced=3", "CRITICAL"),
+        lib_advisory(1003, "introduced=0", ""),
     )
     assert await changes(root, "4") == {
         "2: web from 1 to 4": [
@@ -82,7 +85,7 @@ async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities
             "unknown: version 4: no SBOM",
         ]
     }
-    await runs(root, "n2", "1", digest="")
+    await report_running_version(root, "n2", "1", digest="")
     assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
         ["fixes CVE-2026-1001 (high)", "introduces CVE-2026-1002 (critical)", "does not fix CVE-2026-1003 (unknown)"],
         [
@@ -94,18 +97,21 @@ async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities
 
 async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: Controller) -> None:
     def policy(id_: str) -> Any:
-        spec = policy_pb2.PolicySpec(tags=["none"], **to("1"))
+        spec = policy_pb2.PolicySpec(tags=["none"], **web_target("1"))
         return root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id=id_, spec=spec))
 
     def node(id_: str, version: str) -> Any:
-        return node_pb2.CreateNodeRequest(domain="global", node_id=id_, desired_state=to(version))
+        return node_pb2.CreateNodeRequest(domain="global", node_id=id_, desired_state=web_target(version))
 
-    await release(root, "1")
-    await runs(root, "n1", "0")
+    await declare_releases(root, "1")
+    await report_running_version(root, "n1", "0")
     await policy("earlier")
-    await limit(root, "MEDIUM", allow_unknown_severity=True)
-    await publish(
-        root, flaw(1001, "introduced=0 fixed=3"), flaw(1002, "introduced=0", "MEDIUM"), flaw(1003, "introduced=0", "")
+    await set_severity_limit(root, "MEDIUM", allow_unknown_severity=True)
+    await import_advisories(
+        root,
+        lib_advisory(1001, "introduced=0 fixed=3"),
+        lib_advisory(1002, "introduced=0", "MEDIUM"),
+        lib_advisory(1003, "introduced=0", ""),
     )
     ways: list[Any] = [
         partial(start, root, "1"),
@@ -114,28 +120,28 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
         partial(root.stub.CreateNode, node("n2", "1")),
     ]
     for way in ways:
-        _, info, message = await refusal(way())
+        _, info, message = await expect_rpc_error(way())
         assert (info.reason, message) == ("SEVERITY_LIMIT_EXCEEDED", REFUSED)
-    assert (await refusal(release(root, "2")))[1].reason == "SEVERITY_LIMIT_EXCEEDED"
+    assert (await expect_rpc_error(declare_releases(root, "2")))[1].reason == "SEVERITY_LIMIT_EXCEEDED"
     assert REFUSED in (await plan(root, "1")).blockers
-    await release(root, "3")
+    await declare_releases(root, "3")
     batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
     assert [e.status.message for e in (await root.stub.BatchCreateNodes(batch)).results] == ["", REFUSED]
 
 
 async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(root: Controller) -> None:
-    await release(root, "1", "2")
+    await declare_releases(root, "1", "2")
     await add_nodes(root, "n1", is_live=False)
-    await runs(root, "n1", "1")
+    await report_running_version(root, "n1", "1")
     await start(root, "1")
     await root.clock.advance(seconds=5)
-    await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged("2")}))
+    await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": staged_policy("2")}))
     trusted = load_supply_trust(root.state, "global").digest
-    await limit(root, "MEDIUM")
-    await publish(root, flaw(1001, "introduced=0"))
+    await set_severity_limit(root, "MEDIUM")
+    await import_advisories(root, lib_advisory(1001, "introduced=0"))
     assert load_supply_trust(root.state, "global").digest == trusted
     assert "severity limit" not in str((await plan(root, "2")).blockers)
-    tolerant = staged("2")
+    tolerant = staged_policy("2")
     tolerant.strategy.max_failures = 3
     await root.stub.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy={"name": NAME, "spec": tolerant}))
 
@@ -143,10 +149,10 @@ async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(root:
         node = Assignments(root.state, "global").read_node("nodes/n1")
         return node.rendered.components["web"].target_version
 
-    await root.submit(partial(link, node="n1"))
+    await root.submit(partial(write_link_state, node="n1"))
     await until(lambda: assigned_version() == "2", "the update")
     await root.clock.advance(seconds=1)
-    await runs(root, "n1", "2")
+    await report_running_version(root, "n1", "2")
     await root.clock.advance(seconds=10)
     assert (await root.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=NAME))).rollout.complete
 
@@ -157,27 +163,27 @@ async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(root:
 
 async def test_zone_can_neither_lift_a_limit_nor_stop_an_upstream_rollout(root: Controller) -> None:
     await root.declare("zone")
-    await release(root, "1")
-    await runs(root, "z1", "0", "zone")
-    await publish(root, flaw(1001, "introduced=0"))
-    await limit(root, "LOW", "zone")
+    await declare_releases(root, "1")
+    await report_running_version(root, "z1", "0", "zone")
+    await import_advisories(root, lib_advisory(1001, "introduced=0"))
+    await set_severity_limit(root, "LOW", "zone")
     assert "domain zone is low; this does not block" in (await plan(root, "1")).warnings[-1]
     await start(root, "1")
 
-    await limit(root, "MEDIUM")
-    await limit(root, "CRITICAL", "zone")
-    await exempt(root, 1001, "zone")
-    assert (await refusal(start(root, "1", "zone")))[2] == REFUSED
-    await exempt(root, 1001)
+    await set_severity_limit(root, "MEDIUM")
+    await set_severity_limit(root, "CRITICAL", "zone")
+    await create_exemption(root, 1001, "zone")
+    assert (await expect_rpc_error(start(root, "1", "zone")))[2] == REFUSED
+    await create_exemption(root, 1001)
     await start(root, "1", "zone")
 
 
 async def test_switching_to_a_distribution_without_a_feed_is_not_a_fix(root: Controller) -> None:
     for version, (name, number) in {"1": ("debian", "12"), "2": ("ubuntu", "22.04")}.items():
-        sbom = complete(f"pkg:deb/{name}/bash@5?upstream=bash&distro={name}-{number}")
-        await release(root, version, sbom=await upload(root, sbom))
-    await runs(root, "n1", "1")
-    await publish(root, record("CVE-2026-1001", affected("Debian:12", "bash", "introduced=0")))
+        sbom = complete_sbom(f"pkg:deb/{name}/bash@5?upstream=bash&distro={name}-{number}")
+        await declare_releases(root, version, sbom=await upload_sbom(root, sbom))
+    await report_running_version(root, "n1", "1")
+    await import_advisories(root, osv_record("CVE-2026-1001", osv_affected("Debian:12", "bash", "introduced=0")))
     assert await changes(root, "2") == {
         "1: web from 1 to 2": [
             "unknown: whether version 2 is affected by CVE-2026-1001",
@@ -188,9 +194,9 @@ async def test_switching_to_a_distribution_without_a_feed_is_not_a_fix(root: Con
 
 async def test_corrupt_store_still_finds_nodes_and_reports_no_fix(root: Controller) -> None:
     await root.declare("zone")
-    await release(root, "1", "2")
-    await runs(root, "n1", "1")
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
+    await declare_releases(root, "1", "2")
+    await report_running_version(root, "n1", "1")
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
 
     async def found(domain: str = "global") -> list[str]:
         request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability="cve-2026-1001", domain=domain)
@@ -210,16 +216,16 @@ async def test_severity_limit_applies_in_a_zone_that_never_ran_the_release(
 ) -> None:
     monkeypatch.setattr(releases, "FETCH_TIMEOUT_S", 60.0)
     monkeypatch.setattr(sboms, "FETCH_WAIT_S", 60.0)
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await release(top, "1")
-        await publish(top, flaw(1001, "introduced=0"))
-        await limit(top, "MEDIUM")
+        await declare_releases(top, "1")
+        await import_advisories(top, lib_advisory(1001, "introduced=0"))
+        await set_severity_limit(top, "MEDIUM")
         await until(lambda: effective_policy(zone.state, "zone").severity_limit, "the limit")
         await until(zone.host.links.feeds.in_use.is_set, "the news of a feed")
         await until(zone.session_up, "the session")
-        assert REFUSED in (await refusal(start(zone, "1", "zone")))[2]
+        assert REFUSED in (await expect_rpc_error(start(zone, "1", "zone")))[2]
 
 
 async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Controller) -> None:
@@ -230,23 +236,23 @@ async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Contro
         )
         return root.stub.UpdateArtifact(request)
 
-    await release(root, "1", "2")
-    flawed, clean = [await upload(root, sbom_of(each)) for each in "12"]
-    await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    await limit(root, "MEDIUM")
+    await declare_releases(root, "1", "2")
+    flawed, clean = [await upload_sbom(root, sbom_of(each)) for each in "12"]
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    await set_severity_limit(root, "MEDIUM")
     for sbom in (None, clean):
-        _, _, message = await refusal(edit(1, sbom=sbom))
+        _, _, message = await expect_rpc_error(edit(1, sbom=sbom))
         assert message == f"{REFUSED}; the artifact's SBOM therefore cannot be removed or replaced"
     await edit(1, irreversible_reason="it converts the data")
     await edit(2, sbom=None)
     await edit(2, sbom=flawed)
-    await exempt(root, 1001)
+    await create_exemption(root, 1001)
     await edit(1, sbom=clean)
 
 
 async def test_exemption_warns_if_no_feed_contains_its_id(root: Controller) -> None:
-    await publish(root, flaw(1001, "introduced=0"))
-    known, mistyped = [(await exempt(root, number)).exemption for number in (1001, 1010)]
+    await import_advisories(root, lib_advisory(1001, "introduced=0"))
+    known, mistyped = [(await create_exemption(root, number)).exemption for number in (1001, 1010)]
     assert (known.not_in_feeds, mistyped.not_in_feeds) == (False, True)
     request = vex_pb2.UpdateExemptionRequest(exemption={"name": known.name, "spec": mistyped.spec})
     assert (await root.stub.UpdateExemption(request)).exemption.not_in_feeds
@@ -256,11 +262,11 @@ async def test_severity_limit_fails_closed_and_reports_a_corrupt_store(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def names_damage() -> bool:
-        return "delete advisories.sqlite*" in (await refusal(release(root, "1")))[2]
+        return "delete advisories.sqlite*" in (await expect_rpc_error(declare_releases(root, "1")))[2]
 
     monkeypatch.setattr(live, "RELEASE_WAIT_S", 0.0)
-    await publish(root, flaw(1001, "introduced=0"))
-    await limit(root, "MEDIUM")
+    await import_advisories(root, lib_advisory(1001, "introduced=0"))
+    await set_severity_limit(root, "MEDIUM")
     damage_feeds(root)
     await until(names_damage, "a refusal that names the damage")
 
@@ -268,15 +274,15 @@ async def test_severity_limit_fails_closed_and_reports_a_corrupt_store(
 async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root: Controller) -> None:
     await root.declare(OURS)
     await bind_alice(root)
-    await release(root, "1", "2")
-    await runs(root, "z1", "1", OURS)
-    await publish(root, flaw(1001, "introduced=0 fixed=2"), flaw(1002, "introduced=2"))
+    await declare_releases(root, "1", "2")
+    await report_running_version(root, "z1", "1", OURS)
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"), lib_advisory(1002, "introduced=2"))
     root.replica.authorizer.enforced = True
 
     above = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name="domains/global/artifacts/web-2")
-    _, _, message = await refusal(root.stub.ListArtifactVulnerabilities(above, **ALICE))
+    _, _, message = await expect_rpc_error(root.stub.ListArtifactVulnerabilities(above, **ALICE))
     assert "requires the viewer role in domain global" in message
-    request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged("2"))
+    request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged_policy("2"))
 
     async def is_told() -> bool:
         (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes

@@ -19,45 +19,52 @@ from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, observation_pb2, vex_pb2
 from souverix.v1 import vulnerability_pb2 as pb
-from tests.support.builders.advisories import CASES, affected, case, record
-from tests.support.builders.feeds import import_at
-from tests.unit.controller.features.advisories.queries import CVE, exposures, gaps_in, learn, listing, settled
+from tests.support.builders.advisories import CASES, osv_affected, osv_record, read_case
+from tests.support.builders.feeds import import_feed
+from tests.unit.controller.features.advisories.queries import (
+    CVE,
+    gaps_in,
+    get_exposures,
+    import_advisories,
+    list_vulnerabilities,
+    wait_for_complete_reply,
+)
 from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     LOG4J,
     VULNERABLE,
     add_node,
-    complete,
-    declare,
-    measure,
-    upload,
-    web,
+    complete_sbom,
+    declare_release,
+    report_components,
+    upload_sbom,
+    web_state,
 )
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, neighbours
-from tests.unit.controller.rpc.neighbours import record as write
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, serve_sibling_domains
+from tests.unit.controller.rpc.neighbours import write_record as write
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
-LOG4SHELL = record(
+LOG4SHELL = osv_record(
     "GHSA-aaaa",
-    affected("Maven", "org.apache.logging.log4j:log4j-core", "introduced=2.0 fixed=2.15.0"),
+    osv_affected("Maven", "org.apache.logging.log4j:log4j-core", "introduced=2.0 fixed=2.15.0"),
     aliases=[CVE],
     database_specific={"severity": "CRITICAL"},
 )
-OLD_JAVA = complete(f"{LOG4J}@2.14.1")
+OLD_JAVA = complete_sbom(f"{LOG4J}@2.14.1")
 
 
 async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
     for host in ("debian-12", "ubuntu-22.04", "rhel-9", "almalinux-9"):
-        await report(root, host.partition("-")[0], case(f"sbom-{host}"))
-    await declare(root, "global", "1", sbom=await upload(root, case("sbom-image")))
-    await report(root, "image", None)
-    await measure(root, "image", web("1"))
-    await learn(root, *(path.read_bytes() for path in CASES.glob("osv-*")))
-    whole = await listing(root)
+        await report_sbom(root, host.partition("-")[0], read_case(f"sbom-{host}"))
+    await declare_release(root, "global", "1", sbom=await upload_sbom(root, read_case("sbom-image")))
+    await report_sbom(root, "image", None)
+    await report_components(root, "image", web_state("1"))
+    await import_advisories(root, *(path.read_bytes() for path in CASES.glob("osv-*")))
+    whole = await list_vulnerabilities(root)
 
     async def fixes(node: str) -> dict[str, set[str]]:
         request = pb.ListNodeVulnerabilitiesRequest(node=node)
@@ -78,17 +85,17 @@ async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
     }
     assert (whole.vulnerabilities[0].id, whole.vulnerabilities[0].score) == ("CVE-2099-0011", 10)
     assert whole.counts.undecided == 3
-    assert set(await exposures(root, "cve-2099-0007")) == {"rhel", "almalinux"}
-    assert set(await exposures(root, "CVE-2099-0008")) == {"almalinux"}
-    assert set(await exposures(root, "X_test-11")) == {"image"}
-    assert not await exposures(root, "CVE-2099-0001")
+    assert set(await get_exposures(root, "cve-2099-0007")) == {"rhel", "almalinux"}
+    assert set(await get_exposures(root, "CVE-2099-0008")) == {"almalinux"}
+    assert set(await get_exposures(root, "X_test-11")) == {"image"}
+    assert not await get_exposures(root, "CVE-2099-0001")
 
     paged, token = list[pb.Vulnerability](), ""
     while token or not paged:
-        page = await listing(root, page_size=4, page_token=token)
+        page = await list_vulnerabilities(root, page_size=4, page_token=token)
         paged, token = [*paged, *page.vulnerabilities], page.next_page_token
     assert paged == list(whole.vulnerabilities)
-    unimportant = await listing(root, severity="VULNERABILITY_SEVERITY_UNIMPORTANT")
+    unimportant = await list_vulnerabilities(root, severity="VULNERABILITY_SEVERITY_UNIMPORTANT")
     assert "CVE-2099-0004" in [each.id for each in unimportant.vulnerabilities]
     assert len(unimportant.vulnerabilities) == unimportant.counts.unimportant
 
@@ -99,45 +106,45 @@ async def test_inconclusive_match_is_reported_as_unknown(root: Controller) -> No
     debian = "pkg:deb/debian/bash@5?upstream=bash&distro=debian-"
     hosts = {
         "fixed": FIXED,
-        "bookworm": complete(f"{debian}12"),
-        "stretch": complete(f"{debian}9"),
-        "arch": complete("pkg:alpm/arch/bash@5"),
-        "python": complete("pkg:pypi/flask@1"),
+        "bookworm": complete_sbom(f"{debian}12"),
+        "stretch": complete_sbom(f"{debian}9"),
+        "arch": complete_sbom("pkg:alpm/arch/bash@5"),
+        "python": complete_sbom("pkg:pypi/flask@1"),
         "partial": FIXED.replace(b'"complete"', b'"incomplete"'),
         "nameless": json.dumps(nameless).encode(),
         "invalid": b"{}",
         "silent": None,
     }
     for node, document in hosts.items():
-        await report(root, node, document)
+        await report_sbom(root, node, document)
     nothing_known = dict.fromkeys(hosts, "UNKNOWN_NO_FEED")
-    assert gaps_in(await listing(root)) == {"this controller has no advisory feeds": 9}
-    assert await exposures(root, include_unknown=True) == nothing_known
+    assert gaps_in(await list_vulnerabilities(root)) == {"this controller has no advisory feeds": 9}
+    assert await get_exposures(root, include_unknown=True) == nothing_known
 
-    await learn(root, LOG4SHELL, record("DSA-1", affected("Debian:12", "zsh", "introduced=0")))
-    await import_at(root.stub, record("PYSEC-1", affected("PyPI", "django", "introduced=0")))
-    assert await exposures(root, "CVE-2099-1", include_unknown=True) == nothing_known
-    assert await exposures(root, include_unknown=True) == {
+    await import_advisories(root, LOG4SHELL, osv_record("DSA-1", osv_affected("Debian:12", "zsh", "introduced=0")))
+    await import_feed(root.stub, osv_record("PYSEC-1", osv_affected("PyPI", "django", "introduced=0")))
+    assert await get_exposures(root, "CVE-2099-1", include_unknown=True) == nothing_known
+    assert await get_exposures(root, include_unknown=True) == {
         **dict.fromkeys(("stretch", "arch", "python"), "UNKNOWN_NO_FEED"),
         "partial": "UNKNOWN_NOT_COVERED",
         "nameless": "UNKNOWN_VERSION",
         "invalid": "UNKNOWN_INVALID_SBOM",
         "silent": "UNKNOWN_NO_SBOM",
     }
-    reply = await listing(root)
+    reply = await list_vulnerabilities(root)
     assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
     assert {"no current advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(reply).keys()
     assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
 
 
 async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: Controller) -> None:
-    await learn(root, LOG4SHELL)
+    await import_advisories(root, LOG4SHELL)
     for version, document in (("1", VULNERABLE), ("2", FIXED)):
-        await declare(root, "global", version, sbom=await upload(root, document))
+        await declare_release(root, "global", version, sbom=await upload_sbom(root, document))
     for node, host in (("both", OLD_JAVA), ("container", FIXED), ("silent", None)):
-        await report(root, node, host)
-        await measure(root, node, web("1"))
-    (found,) = (await listing(root)).vulnerabilities
+        await report_sbom(root, node, host)
+        await report_components(root, node, web_state("1"))
+    (found,) = (await list_vulnerabilities(root)).vulnerabilities
     assert (found.id, list(found.aliases), found.affected_nodes) == (CVE, ["GHSA-aaaa"], 3)
     assert [(each.component, each.nodes) for each in found.findings] == [("web", 3), ("", 1)]
     request = pb.FindVulnerableNodesRequest(vulnerability=CVE, page_size=1)
@@ -148,66 +155,66 @@ async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: 
     spec = vex_pb2.ExemptionSpec(vulnerability="GHSA-aaaa", reason="not used", component="web")
     spec.expire_time.FromDatetime(utc_now() + timedelta(days=1))
     await root.stub.CreateExemption(vex_pb2.CreateExemptionRequest(domain="global", exemption_id="e", spec=spec))
-    (found,) = (await listing(root)).vulnerabilities
+    (found,) = (await list_vulnerabilities(root)).vulnerabilities
     assert (found.affected_nodes, found.suppressed_nodes, found.finding_count) == (1, 2, 1)
-    assert await exposures(root, include_suppressed=True) == {
+    assert await get_exposures(root, include_suppressed=True) == {
         "both": "AFFECTED",
         "container": "SUPPRESSED",
         "silent": "UNKNOWN_NO_SBOM",
     }
-    await report(root, "both", FIXED, 2)
-    reply = await listing(root)
+    await report_sbom(root, "both", FIXED, 2)
+    reply = await list_vulnerabilities(root)
     assert (len(reply.vulnerabilities), reply.counts) == (0, pb.VulnerabilityCounts(suppressed=1))
-    await measure(root, "both", web("2"))
-    assert set(await exposures(root, include_suppressed=True)) == {"container", "silent"}
+    await report_components(root, "both", web_state("2"))
+    assert set(await get_exposures(root, include_suppressed=True)) == {"container", "silent"}
 
 
 async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_restart(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await top.start()
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(top, "global", "2")
+        await declare_release(top, "global", "1", sbom=await upload_sbom(top, VULNERABLE))
+        await declare_release(top, "global", "2")
         await zone.start()
         await until(lambda: len(list(zone.state.iter_subjects("global", "artifacts"))) == 2, "both")
         await until(zone.session_up, "the session")
-        await learn(zone, LOG4SHELL)
+        await import_advisories(zone, LOG4SHELL)
 
         async def of_release(version: str) -> Any:
             name = f"domains/global/artifacts/web-{version}"
             request = pb.ListArtifactVulnerabilitiesRequest(name=name)
-            return await settled(zone.stub.ListArtifactVulnerabilities, request)
+            return await wait_for_complete_reply(zone.stub.ListArtifactVulnerabilities, request)
 
         (found,) = (await of_release("1")).vulnerabilities
         assert (found.findings[0].fixed_version, found.affected_nodes) == ("2.15.0", 0)
         assert gaps_in(await of_release("2")) == {"no SBOM": 0}
         await add_node(zone, "a")
-        await measure(zone, "a", web("1"))
+        await report_components(zone, "a", web_state("1"))
         await top.stop()
         await zone.stop()
         await zone.start()
-        assert await exposures(zone) == {"a": "AFFECTED"}
+        assert await get_exposures(zone) == {"a": "AFFECTED"}
 
 
 async def test_rpcs_are_served_during_matching_and_a_failed_pass_is_retried(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await report(root, "a", OLD_JAVA)
-    await learn(root, record("PYSEC-1", affected("PyPI", "django", "introduced=0")))
-    before = await listing(root)
+    await report_sbom(root, "a", OLD_JAVA)
+    await import_advisories(root, osv_record("PYSEC-1", osv_affected("PyPI", "django", "introduced=0")))
+    before = await list_vulnerabilities(root)
 
     def fail(*_: Any) -> None:
         raise sqlite3.OperationalError("disk I/O error")
 
     with monkeypatch.context() as patch:
         patch.setattr(Matcher, "update", fail)
-        await learn(root, LOG4SHELL)
+        await import_advisories(root, LOG4SHELL)
         request = pb.FindVulnerableNodesRequest(vulnerability=CVE)
         reply = await root.stub.FindVulnerableNodes(request)
     assert reply.coverage.matching
     assert reply.coverage.feeds == before.coverage.feeds
     assert reply.counts == artifact_pb2.ExposureCounts(nodes=1, unknown_not_read=1)
-    assert await exposures(root) == {"a": "AFFECTED"}
+    assert await get_exposures(root) == {"a": "AFFECTED"}
 
 
 async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Controller) -> None:
@@ -215,19 +222,19 @@ async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Co
         values = (value for read in root.host.gauge_readers for value in read())
         return {name[0]: n for metric, n, *name in values if metric is catalogue.VULNERABILITIES}
 
-    await report(root, "a", OLD_JAVA)
+    await report_sbom(root, "a", OLD_JAVA)
     shown()
     await root.idle()
     assert not shown()
-    await learn(root, LOG4SHELL)
+    await import_advisories(root, LOG4SHELL)
     await until(lambda: shown().get("critical") == 1, "the vulnerability")
     later = "2026-02-01T00:00:00Z"
-    await import_at(root.stub, record("GHSA-aaaa", modified=later, withdrawn=later))
+    await import_feed(root.stub, osv_record("GHSA-aaaa", modified=later, withdrawn=later))
     await until(lambda: shown().get("critical") == 0, "the withdrawal")
 
 
 async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path) -> None:
-    async with neighbours(tmp_path) as top:
+    async with serve_sibling_domains(tmp_path) as top:
         await top.stub.CreateDomain(
             domain_pb2.CreateDomainRequest(domain_id="other", spec={"parent": "global"}), **ADMIN
         )
@@ -237,10 +244,10 @@ async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path)
             blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(sbom))
             inventory = observation_pb2.Inventory(blobs=[blob])
             await write(top, Key(domain, f"nodes/{node}", INVENTORY), inventory)
-        await learn(top, LOG4SHELL, **ADMIN)
+        await import_advisories(top, LOG4SHELL, **ADMIN)
         await top.idle()
         stub, everything = top.stub, pb.ListVulnerabilitiesRequest()
-        assert (await settled(stub.ListVulnerabilities, everything, **ADMIN)).counts.critical == 1
+        assert (await wait_for_complete_reply(stub.ListVulnerabilities, everything, **ADMIN)).counts.critical == 1
 
         reply = await stub.ListVulnerabilities(everything, **ALICE)
         assert (reply.counts.critical, reply.coverage.nodes, gaps_in(reply)) == (0, 1, {})
@@ -249,20 +256,20 @@ async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path)
         assert found.counts == artifact_pb2.ExposureCounts(nodes=1, not_affected=1)
         assert not found.vulnerabilities[0].findings
         hidden = pb.ListNodeVulnerabilitiesRequest(node="hidden")
-        code, _, _ = await refusal(stub.ListNodeVulnerabilities(hidden, **ALICE))
+        code, _, _ = await expect_rpc_error(stub.ListNodeVulnerabilities(hidden, **ALICE))
         assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -> None:
-    await learn(root, LOG4SHELL)
-    assert not (await listing(root)).vulnerabilities
-    assert not await exposures(root, include_unknown=True)
+    await import_advisories(root, LOG4SHELL)
+    assert not (await list_vulnerabilities(root)).vulnerabilities
+    assert not await get_exposures(root, include_unknown=True)
 
 
 async def test_unreadable_record_is_a_coverage_gap_and_does_not_affect_others(root: Controller) -> None:
-    await report(root, "fixed", FIXED)
-    await learn(root, LOG4SHELL, b"{")
-    assert gaps_in(await listing(root)) == {"1 unreadable record in the Maven archive": 1}
-    assert not await exposures(root, include_unknown=True)
-    await learn(root, LOG4SHELL)
-    assert not gaps_in(await listing(root))
+    await report_sbom(root, "fixed", FIXED)
+    await import_advisories(root, LOG4SHELL, b"{")
+    assert gaps_in(await list_vulnerabilities(root)) == {"1 unreadable record in the Maven archive": 1}
+    assert not await get_exposures(root, include_unknown=True)
+    await import_advisories(root, LOG4SHELL)
+    assert not gaps_in(await list_vulnerabilities(root))

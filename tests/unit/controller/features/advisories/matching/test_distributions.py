@@ -15,8 +15,8 @@ import pytest
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1.vulnerability_pb2 import FindVulnerableNodesRequest
-from tests.support.builders.advisories import affected, record
-from tests.support.builders.feeds import import_at, tar_xz_of
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_tar_xz, import_feed
 from tests.unit.controller.features.advisories.matching.exposures import (
     AFFECTED,
     GLIBC_CVE,
@@ -26,26 +26,32 @@ from tests.unit.controller.features.advisories.matching.exposures import (
     get_exposure,
     list_fixes,
 )
-from tests.unit.controller.features.advisories.queries import exposures, gaps_in, items, learn, listing
-from tests.unit.controller.features.supply.sboms.running import complete
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.advisories.queries import (
+    gaps_in,
+    get_exposures,
+    import_advisories,
+    list_vulnerabilities,
+    wait_for_items,
+)
+from tests.unit.controller.features.supply.sboms.running import complete_sbom
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
 
 DEBIAN_RECORDS = (
     # Commit 3ec2a8f.
-    record(
+    osv_record(
         KERNEL_CVE,
-        affected("Debian:11", "linux", "introduced=0 fixed=5.10.209-2"),
-        affected("Debian:12", "linux", "introduced=0 fixed=6.1.76-1", versions=["6.1.76-1~bpo11+1"]),
-        affected("Debian:13", "linux", "introduced=0 fixed=6.6.15-1"),
+        osv_affected("Debian:11", "linux", "introduced=0 fixed=5.10.209-2"),
+        osv_affected("Debian:12", "linux", "introduced=0 fixed=6.1.76-1", versions=["6.1.76-1~bpo11+1"]),
+        osv_affected("Debian:13", "linux", "introduced=0 fixed=6.6.15-1"),
         published="2024-01-31T13:15:10Z",
     ),
     # Commit 033d154.
-    record(
+    osv_record(
         GLIBC_CVE,
-        affected("Debian:11", "glibc", "introduced=0"),
-        affected("Debian:12", "glibc", "introduced=0"),
-        affected("Debian:13", "glibc", "introduced=0 fixed=2.40-6"),
+        osv_affected("Debian:11", "glibc", "introduced=0"),
+        osv_affected("Debian:12", "glibc", "introduced=0"),
+        osv_affected("Debian:13", "glibc", "introduced=0 fixed=2.40-6"),
         published="2025-01-22T13:15:20Z",
     ),
 )
@@ -93,23 +99,23 @@ HEADERS = package("linux-libc-dev", "6.1.69-1", "linux")
 
 
 async def test_host_is_affected_until_it_runs_the_fixed_kernel(root: Controller) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", host(OLD_UNAME, OLD_KERNEL))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", host(OLD_UNAME, OLD_KERNEL))
     assert await list_fixes(root) == ["6.1.76-1"]
 
-    await report(root, "edge", host(OLD_UNAME, OLD_KERNEL, FIXED_KERNEL, HEADERS), 2)
+    await report_sbom(root, "edge", host(OLD_UNAME, OLD_KERNEL, FIXED_KERNEL, HEADERS), 2)
     assert await get_exposure(root) == AFFECTED
     assert await list_fixes(root) == ["6.1.76-1 (reboot required)"]
-    await items(root, 1, "the fix is installed on 1 node and requires only a reboot")
+    await wait_for_items(root, 1, "the fix is installed on 1 node and requires only a reboot")
 
-    await report(root, "edge", host(OLD_UNAME, FIXED_KERNEL), 3)
+    await report_sbom(root, "edge", host(OLD_UNAME, FIXED_KERNEL), 3)
     assert await get_exposure(root) == UNCOVERED
-    await items(root, 1, "cannot determine")
+    await wait_for_items(root, 1, "cannot determine")
 
-    await report(root, "edge", host("6.1.0-18-amd64", OLD_KERNEL, FIXED_KERNEL, HEADERS), 4)
+    await report_sbom(root, "edge", host("6.1.0-18-amd64", OLD_KERNEL, FIXED_KERNEL, HEADERS), 4)
     assert await get_exposure(root) == UNAFFECTED
-    assert not gaps_in(await listing(root))
-    await items(root, 0)
+    assert not gaps_in(await list_vulnerabilities(root))
+    await wait_for_items(root, 0)
 
 
 @pytest.mark.parametrize(
@@ -131,8 +137,8 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(root: Controller)
 async def test_reboot_is_suggested_only_if_a_fixed_kernel_is_installed(
     root: Controller, packages: list[str], fix: str
 ) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", host(OLD_UNAME, *packages))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", host(OLD_UNAME, *packages))
     assert await list_fixes(root) == [fix]
 
 
@@ -149,8 +155,8 @@ async def test_reboot_is_suggested_only_if_a_fixed_kernel_is_installed(
 async def test_only_kernels_in_a_scanner_sbom_match_kernel_advisories(
     root: Controller, name: str, source: str, expected: str
 ) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", complete(f"pkg:deb/debian/{name}@6.1.69-1?distro=debian-12&upstream={source}"))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", complete_sbom(f"pkg:deb/debian/{name}@6.1.69-1?distro=debian-12&upstream={source}"))
     assert await get_exposure(root) == expected
 
 
@@ -169,10 +175,10 @@ async def test_only_kernels_in_a_scanner_sbom_match_kernel_advisories(
 async def test_package_is_matched_against_the_release_that_it_came_from(
     root: Controller, system: str, version: str, series: str, fixes: list[str]
 ) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", host("6.0.0-amd64", signed_kernel("6.0.0-amd64", version, series), system=system))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", host("6.0.0-amd64", signed_kernel("6.0.0-amd64", version, series), system=system))
     assert await list_fixes(root) == fixes
-    assert not gaps_in(await listing(root))
+    assert not gaps_in(await list_vulnerabilities(root))
 
 
 @pytest.mark.parametrize(
@@ -201,20 +207,20 @@ async def test_package_is_matched_against_the_release_that_it_came_from(
 async def test_foreign_kernel_is_unknown_only_for_kernel_vulnerabilities(
     root: Controller, uname: str, installed: str, reason: str
 ) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", host(uname, installed))
-    await report(root, "standard", host("6.1.0-18-amd64", FIXED_KERNEL))
-    assert await exposures(root, KERNEL_CVE, include_unknown=True) == {"edge": UNCOVERED}
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", host(uname, installed))
+    await report_sbom(root, "standard", host("6.1.0-18-amd64", FIXED_KERNEL))
+    assert await get_exposures(root, KERNEL_CVE, include_unknown=True) == {"edge": UNCOVERED}
     assert await get_exposure(root, GLIBC_CVE) == UNAFFECTED
-    assert gaps_in(await listing(root)) == {f"the Debian feed does not cover {reason}": 1}
+    assert gaps_in(await list_vulnerabilities(root)) == {f"the Debian feed does not cover {reason}": 1}
 
 
 @pytest.mark.parametrize(
     ("version", "expected"), [("2.41-12", UNAFFECTED), ("2.41-12+rpt1", UNCOVERED), ("2.40-5+rpt1", AFFECTED)]
 )
 async def test_third_party_rebuild_is_never_ruled_out(root: Controller, version: str, expected: str) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", host("", package("libc6", version, "glibc"), system="debian 13"))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", host("", package("libc6", version, "glibc"), system="debian 13"))
     assert await get_exposure(root, GLIBC_CVE) == expected
 
 
@@ -222,12 +228,12 @@ async def test_third_party_rebuild_is_never_ruled_out(root: Controller, version:
 async def test_end_of_life_release_is_unknown_despite_remaining_records(
     root: Controller, id_: str, published: str
 ) -> None:
-    invented = affected("Debian:10", "glibc", "introduced=0 fixed=2.28-10+deb10u4")
-    await learn(root, *DEBIAN_RECORDS, record(id_, invented, published=published))
-    await report(root, "edge", host("", package("libc6", "2.28-10", "glibc"), system="debian 10"))
+    invented = osv_affected("Debian:10", "glibc", "introduced=0 fixed=2.28-10+deb10u4")
+    await import_advisories(root, *DEBIAN_RECORDS, osv_record(id_, invented, published=published))
+    await report_sbom(root, "edge", host("", package("libc6", "2.28-10", "glibc"), system="debian 10"))
     assert await get_exposure(root, GLIBC_CVE) == UNCOVERED
     assert await get_exposure(root, id_) == AFFECTED
-    assert gaps_in(await listing(root)) == {"no current advisories for Debian 10": 1}
+    assert gaps_in(await list_vulnerabilities(root)) == {"no current advisories for Debian 10": 1}
 
 
 @pytest.mark.parametrize(("running", "expected"), [("5.4.0-1112-fips", AFFECTED), ("5.4.0-1116-fips", UNAFFECTED)])
@@ -235,20 +241,20 @@ async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
     root: Controller, running: str, expected: str
 ) -> None:
     # Commit 03f64e4. The versions do not contain "fips", and `upstream` does not contain the plain CVE ID.
-    entry = affected(
+    entry = osv_affected(
         "Ubuntu:Pro:FIPS-updates:20.04:LTS",
         "linux-fips",
         "introduced=0 fixed=5.4.0-1116.126",
         versions=["5.4.0-1112.122"],
     )
-    await import_at(root.stub, tar_xz_of([record("USN-7393-1", entry, upstream=["UBUNTU-CVE-2024-23848"])]))
+    await import_feed(root.stub, build_tar_xz([osv_record("USN-7393-1", entry, upstream=["UBUNTU-CVE-2024-23848"])]))
     packages = (
         package("linux-image-5.4.0-1112-fips", "5.4.0-1112.122", "linux-signed-fips"),
         package("linux-modules-5.4.0-1112-fips", "5.4.0-1112.122", "linux-fips"),
         package("linux-fips-headers-5.4.0-1112", "5.4.0-1112.122", "linux-fips"),
         package("linux-image-unsigned-5.4.0-1116-fips", "5.4.0-1116.126", "linux-fips"),
     )
-    await report(root, "edge", host(running, *packages, system="ubuntu 20.04"))
+    await report_sbom(root, "edge", host(running, *packages, system="ubuntu 20.04"))
     assert await get_exposure(root, "CVE-2024-23848") == expected
 
 
@@ -264,33 +270,36 @@ async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
 ) -> None:
     # The records are invented.
     ranges = "introduced=0 fixed=5.15.0-900.910"
-    entries = (affected("Ubuntu:22.04:LTS", "linux", ranges), affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges))
-    await learn(root, advisory := record("CVE-2099-0001", *entries))
+    entries = (
+        osv_affected("Ubuntu:22.04:LTS", "linux", ranges),
+        osv_affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges),
+    )
+    await import_advisories(root, advisory := osv_record("CVE-2099-0001", *entries))
     kernel = package("linux-image-5.15.0-100-generic", version, source)
-    await report(root, "edge", host("5.15.0-100-generic", kernel, system="ubuntu 22.04"))
+    await report_sbom(root, "edge", host("5.15.0-100-generic", kernel, system="ubuntu 22.04"))
     assert await get_exposure(root, "CVE-2099-0001") == UNCOVERED
     reason = "the Ubuntu feed does not cover kernels that it does not list for this release"
-    assert gaps_in(await listing(root)) == {f"{reason}: {source}": 1}
+    assert gaps_in(await list_vulnerabilities(root)) == {f"{reason}: {source}": 1}
 
-    fixed_long_ago = affected("Ubuntu:22.04:LTS", source, "introduced=0 fixed=5.15.0-1.1")
-    await learn(root, advisory, record("CVE-2099-0002", fixed_long_ago))
+    fixed_long_ago = osv_affected("Ubuntu:22.04:LTS", source, "introduced=0 fixed=5.15.0-1.1")
+    await import_advisories(root, advisory, osv_record("CVE-2099-0002", fixed_long_ago))
     assert await get_exposure(root, "CVE-2099-0001") == UNAFFECTED
-    assert not gaps_in(await listing(root))
+    assert not gaps_in(await list_vulnerabilities(root))
 
 
 @pytest.mark.parametrize(("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)])
 async def test_fips_build_is_judged_by_its_own_stream(root: Controller, build: str, expected: str) -> None:
     # UBUNTU-CVE-2025-26465 at commit 120d1c6. The notice is invented, and repeats the main stream's entry.
     cve, prefix, fips = "CVE-2025-26465", "1:7.2p2-4ubuntu2.fips.", "Ubuntu:Pro:FIPS:16.04:LTS"
-    main = affected("Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7")
-    updates = affected(fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"])
-    certified = affected(fips, "openssh", "introduced=0", versions=[f"{prefix}2.2"])
-    await report(root, "edge", host("", package("ssh", prefix + build, "openssh"), system="ubuntu 16.04"))
+    main = osv_affected("Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7")
+    updates = osv_affected(fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"])
+    certified = osv_affected(fips, "openssh", "introduced=0", versions=[f"{prefix}2.2"])
+    await report_sbom(root, "edge", host("", package("ssh", prefix + build, "openssh"), system="ubuntu 16.04"))
 
-    await learn(root, notice := record("USN-9001-1", main, upstream=[cve]))
+    await import_advisories(root, notice := osv_record("USN-9001-1", main, upstream=[cve]))
     assert await get_exposure(root, cve) == "UNKNOWN_VERSION"
 
-    await learn(root, notice, record(f"UBUNTU-{cve}", main, updates, certified, upstream=[cve]))
+    await import_advisories(root, notice, osv_record(f"UBUNTU-{cve}", main, updates, certified, upstream=[cve]))
     assert await get_exposure(root, cve) == expected
     assert await list_fixes(root) == ([f"{prefix}2.10.7"] if expected == AFFECTED else [])
 
@@ -299,9 +308,9 @@ async def test_fips_build_is_judged_by_its_own_stream(root: Controller, build: s
 async def test_third_party_rebuild_of_a_native_package_is_not_ruled_out(
     root: Controller, version: str, expected: str
 ) -> None:
-    invented = affected("Debian:12", "oak", "introduced=0 fixed=0.142+deb12u1")
-    await learn(root, record("CVE-2099-0001", invented))
-    await report(root, "edge", host("", package("oak", version, "oak")))
+    invented = osv_affected("Debian:12", "oak", "introduced=0 fixed=0.142+deb12u1")
+    await import_advisories(root, osv_record("CVE-2099-0001", invented))
+    await report_sbom(root, "edge", host("", package("oak", version, "oak")))
     assert await get_exposure(root, "CVE-2099-0001") == expected
 
 
@@ -317,8 +326,8 @@ async def test_third_party_rebuild_of_a_native_package_is_not_ruled_out(
 async def test_vendor_kernel_in_a_scanner_sbom_is_not_ruled_out(
     root: Controller, name: str, source: str, expected: str
 ) -> None:
-    await learn(root, *DEBIAN_RECORDS)
-    await report(root, "edge", complete(f"pkg:deb/debian/{name}@23.1-1?distro=debian-12&upstream={source}"))
+    await import_advisories(root, *DEBIAN_RECORDS)
+    await report_sbom(root, "edge", complete_sbom(f"pkg:deb/debian/{name}@23.1-1?distro=debian-12&upstream={source}"))
     assert await get_exposure(root) == expected
 
 
@@ -326,11 +335,11 @@ async def test_listed_version_is_affected_despite_another_releases_suffix(root: 
     # Debian 12's package index has this version. The record is invented.
     version = "1:15.0.2-0+deb11u1"
     entries = (
-        affected("Debian:11", "designate", "introduced=0 fixed=1:11.0.0-3"),
-        affected("Debian:12", "designate", "introduced=0", versions=[version]),
+        osv_affected("Debian:11", "designate", "introduced=0 fixed=1:11.0.0-3"),
+        osv_affected("Debian:12", "designate", "introduced=0", versions=[version]),
     )
-    await learn(root, record("CVE-2099-0001", *entries))
-    await report(root, "edge", host("", package("designate", version, "designate")))
+    await import_advisories(root, osv_record("CVE-2099-0001", *entries))
+    await report_sbom(root, "edge", host("", package("designate", version, "designate")))
     assert await get_exposure(root, "CVE-2099-0001") == AFFECTED
 
 
@@ -340,17 +349,17 @@ async def test_listed_version_is_affected_despite_another_releases_suffix(root: 
 async def test_record_without_a_feed_rules_out_only_the_releases_that_it_names(
     root: Controller, system: str, version: str, expected: str
 ) -> None:
-    await import_at(root.stub, DEBIAN_RECORDS[1])
-    await report(root, "edge", host("", package("libc6", version, "glibc"), system=system))
+    await import_feed(root.stub, DEBIAN_RECORDS[1])
+    await report_sbom(root, "edge", host("", package("libc6", version, "glibc"), system=system))
     assert await get_exposure(root, GLIBC_CVE) == expected
 
 
 async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(root: Controller) -> None:
-    await learn(root, *DEBIAN_RECORDS)
+    await import_advisories(root, *DEBIAN_RECORDS)
     nodejs = package("nodejs", "20.20.2-1nodesource1", "nodejs")
-    await report(root, "edge", host("", nodejs, package("libc6", "2.41-12+rpt1", "glibc"), system="debian 13"))
+    await report_sbom(root, "edge", host("", nodejs, package("libc6", "2.41-12+rpt1", "glibc"), system="debian 13"))
     reason = "the Debian feed does not cover third-party builds: glibc"
-    assert gaps_in(await listing(root)) == {f"{reason}, nodejs": 1}
+    assert gaps_in(await list_vulnerabilities(root)) == {f"{reason}, nodejs": 1}
 
     for id_, gaps in {GLIBC_CVE: {reason: 1}, KERNEL_CVE: {}}.items():
         reply = await root.stub.FindVulnerableNodes(FindVulnerableNodesRequest(vulnerability=id_))

@@ -31,8 +31,8 @@ from controller.features.supply.sboms.purls import Package
 from controller.features.supply.sboms.sbom import Sbom
 from controller.features.supply.sboms.store import SEGMENT_SIZE, SbomStore
 from souverix.v1 import artifact_pb2
-from tests.support.builders.advisories import affected, record
-from tests.support.builders.feeds import archive_of
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_zip
 from tests.support.examples import seeds
 
 NOW_MS = 1_800_000_000_000
@@ -109,7 +109,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 def random_record(chance: random.Random, step: int) -> bytes:
     entries = [
-        affected(
+        osv_affected(
             chance.choice(["PyPI", "PyPI", "Debian:12", "Debian:13"]),
             chance.choice("abc"),
             f"introduced={chance.choice('01')} {chance.choice(['fixed=2', 'fixed=4', ''])}",
@@ -122,7 +122,7 @@ def random_record(chance: random.Random, step: int) -> bytes:
     fields["database_specific"] = {"severity": chance.choice(["LOW", "HIGH", ""])}
     if chance.random() < 0.2:
         fields["withdrawn"] = fields["modified"]
-    return record(f"A-{chance.randrange(7)}", *entries, **fields)
+    return osv_record(f"A-{chance.randrange(7)}", *entries, **fields)
 
 
 @seeds(3, thorough=12)
@@ -159,10 +159,10 @@ def test_only_new_data_is_evaluated(world: World, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(matcher_module, "evaluate", counted := Mock(wraps=evaluate))
     world.add(*[CATALOGUE] * 50)
     for name in "abc":
-        world.learn(record(f"A-{name}", affected("PyPI", name, "introduced=0")))
+        world.learn(osv_record(f"A-{name}", osv_affected("PyPI", name, "introduced=0")))
     world.matcher.update()
     assert counted.call_count == 3 * 4
-    world.matcher.update(world.learn(record("NEW", affected("PyPI", "a", "introduced=0"))))
+    world.matcher.update(world.learn(osv_record("NEW", osv_affected("PyPI", "a", "introduced=0"))))
     assert counted.call_count == 3 * 4 + 4
     world.add([*CATALOGUE, pypi("a", "7")])
     world.matcher.update()
@@ -171,10 +171,10 @@ def test_only_new_data_is_evaluated(world: World, monkeypatch: pytest.MonkeyPatc
 
 def test_data_added_after_matching_is_reported_as_unknown(world: World) -> None:
     world.add([pypi("a", "3")])
-    world.learn(record("OLD", affected("PyPI", "a", "introduced=0 fixed=2")))
+    world.learn(osv_record("OLD", osv_affected("PyPI", "a", "introduced=0 fixed=2")))
     matches = world.matcher.update()
     world.add([pypi("a", "1")])
-    world.learn(record("NEW", affected("PyPI", "a", "introduced=0")))
+    world.learn(osv_record("NEW", osv_affected("PyPI", "a", "introduced=0")))
     old, new = (world.scan(matches, [(0, document)]) for document in (0, 1))
     assert old.exposure("OLD") == artifact_pb2.EXPOSURE_NOT_AFFECTED
     assert old.exposure("NEW") == new.exposure("OLD") == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ
@@ -196,10 +196,10 @@ def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
 
 
 def test_bogus_distribution_releases_do_not_affect_other_documents(world: World) -> None:
-    entries = (affected(e, "elm", "introduced=0") for e in ("PyPI", "Red Hat:enterprise_linux:9"))
+    entries = (osv_affected(e, "elm", "introduced=0") for e in ("PyPI", "Red Hat:enterprise_linux:9"))
     path = world.stores.feeds.path.with_name("all.zip")
     for number, entry in enumerate(entries):
-        path.write_bytes(archive_of([record(f"A-{number}", entry)]))
+        path.write_bytes(build_zip([osv_record(f"A-{number}", entry)]))
         import_into(world.stores.feeds, path, NOW_MS)
     world.add([red_hat("1-1", f"9.{100 + n}") for n in range(2 * MAX_ORIGINS)])
     world.matcher.update()
@@ -212,8 +212,8 @@ def test_bogus_distribution_releases_do_not_affect_other_documents(world: World)
 def test_the_main_stream_does_not_overrule_the_advisory_of_an_update_stream(world: World) -> None:
     fixes = {"enterprise_linux:9": "3-28.el9_4", "rhel_eus:9.2": "3-18.el9_2"}
     for stream, fixed in fixes.items():
-        entry = affected(f"Red Hat:{stream}::baseos", "oak", f"introduced=0 fixed={fixed}")
-        world.learn(record(f"RHSA-{fixed}", entry, upstream=["CVE-1"]))
+        entry = osv_affected(f"Red Hat:{stream}::baseos", "oak", f"introduced=0 fixed={fixed}")
+        world.learn(osv_record(f"RHSA-{fixed}", entry, upstream=["CVE-1"]))
     for build in ("17.el9_2", "18.el9_2", "16.el9"):
         world.add([red_hat(f"3-{build}", "9.2")])
         matches = world.matcher.update()

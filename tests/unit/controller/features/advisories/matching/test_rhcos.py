@@ -14,7 +14,7 @@ from controller.features.supply.sboms.sbom import read_contents
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import Packages, RpmPackage
 from souverix.node.host.sbom import build_sbom_blob
-from tests.support.builders.advisories import affected, record
+from tests.support.builders.advisories import osv_affected, osv_record
 from tests.unit.controller.features.advisories.matching.exposures import (
     AFFECTED,
     KERNEL_CVE,
@@ -23,10 +23,10 @@ from tests.unit.controller.features.advisories.matching.exposures import (
     get_exposure,
     list_fixes,
 )
-from tests.unit.controller.features.advisories.queries import gaps_in, learn, listing
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.advisories.queries import gaps_in, import_advisories, list_vulnerabilities
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.node.host_files import write
+from tests.unit.node.host_files import write_host_file
 
 NAME = "Red Hat Enterprise Linux CoreOS"
 OS_RELEASES = {
@@ -35,9 +35,12 @@ OS_RELEASES = {
 }
 OLD, FIXED = "5.14.0-427.13.1.el9_4", "5.14.0-427.20.1.el9_4"
 KERNEL_PACKAGES = ("kernel", "kernel-core", "kernel-modules-extra", "python3-perf")
-ADVISORY = record(
+ADVISORY = osv_record(
     KERNEL_CVE,
-    *(affected("Red Hat:enterprise_linux:9::baseos", name, f"introduced=0 fixed={FIXED}") for name in KERNEL_PACKAGES),
+    *(
+        osv_affected("Red Hat:enterprise_linux:9::baseos", name, f"introduced=0 fixed={FIXED}")
+        for name in KERNEL_PACKAGES
+    ),
 )
 
 
@@ -49,7 +52,7 @@ def encode_sbom(host: LinuxHost, packages: Packages) -> bytes:
 
 @pytest.mark.parametrize("field", ["VERSION", "OSTREE_VERSION", "IMAGE_VERSION"])
 def test_image_version_omits_the_code_name(tmp_path: Path, field: str) -> None:
-    write(tmp_path, "etc/os-release", f'VARIANT_ID=coreos\n{field}="9.6.20250530-0 (Plow)"')
+    write_host_file(tmp_path, "etc/os-release", f'VARIANT_ID=coreos\n{field}="9.6.20250530-0 (Plow)"')
     assert LinuxHost(tmp_path).inventory().os.image_version == "9.6.20250530-0"
 
 
@@ -57,7 +60,7 @@ def test_image_version_omits_the_code_name(tmp_path: Path, field: str) -> None:
 async def test_host_is_affected_until_it_runs_the_fixed_kernel(
     root: Controller, tmp_path: Path, image_version: str
 ) -> None:
-    write(tmp_path, "usr/lib/os-release", f'NAME="{NAME}"\n{OS_RELEASES[image_version]}')
+    write_host_file(tmp_path, "usr/lib/os-release", f'NAME="{NAME}"\n{OS_RELEASES[image_version]}')
     host = LinuxHost(tmp_path)
     assert host.inventory().os.image_version == image_version
 
@@ -69,20 +72,20 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(
         )
         return encode_sbom(host, Packages(rpm=packages, running_kernel=f"{running}.x86_64 #1 SMP"))
 
-    await learn(root, ADVISORY)
-    await report(root, "edge", build_sbom(OLD, OLD))
+    await import_advisories(root, ADVISORY)
+    await report_sbom(root, "edge", build_sbom(OLD, OLD))
     assert set(await list_fixes(root)) == {FIXED}
 
-    await report(root, "edge", build_sbom(OLD, OLD, FIXED), 2)
+    await report_sbom(root, "edge", build_sbom(OLD, OLD, FIXED), 2)
     assert await get_exposure(root) == AFFECTED
     assert set(await list_fixes(root)) == {f"{FIXED} (reboot required)"}
 
-    await report(root, "edge", build_sbom(OLD, FIXED), 3)
+    await report_sbom(root, "edge", build_sbom(OLD, FIXED), 3)
     assert await get_exposure(root) == UNCOVERED
 
-    await report(root, "edge", build_sbom(FIXED, OLD, FIXED), 4)
+    await report_sbom(root, "edge", build_sbom(FIXED, OLD, FIXED), 4)
     assert await get_exposure(root) == UNAFFECTED
-    assert not gaps_in(await listing(root))
+    assert not gaps_in(await list_vulnerabilities(root))
 
 
 @pytest.mark.parametrize(
@@ -92,16 +95,16 @@ async def test_host_is_affected_until_it_runs_the_fixed_kernel(
 async def test_unreadable_database_is_unknown_even_if_dpkg_lists_packages(
     root: Controller, tmp_path: Path, file: str, reason: str
 ) -> None:
-    write(tmp_path, f"var/lib/rpm/{file}", "not SQLite" * 100)
-    write(tmp_path, "var/lib/dpkg/status", "Package: a\nStatus: install ok installed\nVersion: 1")
+    write_host_file(tmp_path, f"var/lib/rpm/{file}", "not SQLite" * 100)
+    write_host_file(tmp_path, "var/lib/dpkg/status", "Package: a\nStatus: install ok installed\nVersion: 1")
     host = LinuxHost(tmp_path)
     packages = dataclasses.replace(host.packages(), python=(), conda=())
     assert packages.error == f"failed to read the RPM database in /var/lib/rpm: {reason}"
 
-    await learn(root, ADVISORY)
-    await report(root, "edge", encode_sbom(host, packages))
+    await import_advisories(root, ADVISORY)
+    await report_sbom(root, "edge", encode_sbom(host, packages))
     assert (await get_exposure(root)).startswith("UNKNOWN")
-    assert "the SBOM does not list all packages" in gaps_in(await listing(root))
+    assert "the SBOM does not list all packages" in gaps_in(await list_vulnerabilities(root))
 
 
 @pytest.mark.parametrize(

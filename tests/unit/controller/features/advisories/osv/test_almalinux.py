@@ -9,13 +9,13 @@ from controller.features.advisories.osv.records import read_advisory
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.purls import Package
-from tests.support.builders.advisories import affected, record
+from tests.support.builders.advisories import osv_affected, osv_record
 
 
 def evaluate_notice(id_: str, summary: str, name: str, fixed: str, installed: str) -> MatchVerdict:
-    entry = affected("AlmaLinux:9", name, f"introduced=0 fixed={fixed}")
+    entry = osv_affected("AlmaLinux:9", name, f"introduced=0 fixed={fixed}")
     component = SbomComponent(Package("rpm", "almalinux", name), installed, distro_release="9.3")
-    return evaluate(read_advisory(record(id_, entry, summary=summary)), component)
+    return evaluate(read_advisory(osv_record(id_, entry, summary=summary)), component)
 
 
 @pytest.mark.parametrize(

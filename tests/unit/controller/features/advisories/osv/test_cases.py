@@ -19,7 +19,7 @@ from controller.features.advisories.osv.severity import SeverityLevel, SeverityR
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.support.builders.advisories import CASES, case
+from tests.support.builders.advisories import CASES, read_case
 
 
 def yes(fixed: str, level: SeverityLevel = SeverityLevel.UNKNOWN, score: float = 0) -> MatchVerdict:
@@ -59,7 +59,7 @@ def components() -> dict[str, SbomComponent]:
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in CASES.glob("osv-*")))
 def test_case_has_the_expected_outcome_and_affects_nothing_else(name: str) -> None:
-    advisory = read_advisory(case(name))
+    advisory = read_advisory(read_case(name))
     verdicts = {where: evaluate(advisory, each) for where, each in components().items()}
     found = {where: each for where, each in verdicts.items() if each != NOT_AFFECTED}
     assert found == OUTCOMES[name.removeprefix("osv-")]
@@ -71,7 +71,7 @@ def test_all_components_of_the_cases_can_be_matched() -> None:
 
 def test_vulnerabilities_are_grouped_by_cve() -> None:
     names = ("debian-source-version", "debian-same-flaw-again", "alma-related", "redhat-streams")
-    assert vulnerability_names([read_advisory(case(f"osv-{name}")) for name in names]) == {
+    assert vulnerability_names([read_advisory(read_case(f"osv-{name}")) for name in names]) == {
         "x_TEST-02": ("CVE-2099-0002",),
         "x_TEST-03": ("CVE-2099-0002",),
         "x_TEST-07": ("CVE-2099-0007",),

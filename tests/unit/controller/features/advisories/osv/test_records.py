@@ -14,9 +14,9 @@ from controller.features.advisories.osv.records import MAX_EVENTS, InvalidAdviso
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.support.builders.advisories import affected, case, record
+from tests.support.builders.advisories import osv_affected, osv_record, read_case
 
-OAK = affected("PyPI", "oak", "introduced=0")
+OAK = osv_affected("PyPI", "oak", "introduced=0")
 V2 = {"type": "CVSS_V2", "score": "AV:N/AC:L/Au:N/C:C/I:C/A:C"}
 V3 = {"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:N/I:N/A:H"}
 V4 = {"type": "CVSS_V4", "score": "CVSS:4.0/AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/VA:H/SC:N/SI:N/SA:N"}
@@ -28,14 +28,14 @@ V4 = {"type": "CVSS_V4", "score": "CVSS:4.0/AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/V
         (b"{", "not valid JSON"),
         (b"\xff", "not valid JSON"),
         (b"[]", "not a JSON object"),
-        (record("../x"), "id: "),
-        (record("x_1", modified="today"), "modified: 'today' is not a valid timestamp"),
-        (record("x_1", withdrawn="no"), "withdrawn: "),
-        (record("x_1", schema_version="2.0.0"), "schema_version: "),
-        (record("x_1", aliases="CVE-2099-1"), "aliases: expected a list"),
-        (record("x_1", affected("PyPI", "", "introduced=0")), "package.name: "),
-        (record("x_1", affected("PyPI", "oak", "patched=1")), "'patched' is not one of"),
-        (record("x_1", *[OAK] * (MAX_EVENTS + 1)), "oak has more than"),
+        (osv_record("../x"), "id: "),
+        (osv_record("x_1", modified="today"), "modified: 'today' is not a valid timestamp"),
+        (osv_record("x_1", withdrawn="no"), "withdrawn: "),
+        (osv_record("x_1", schema_version="2.0.0"), "schema_version: "),
+        (osv_record("x_1", aliases="CVE-2099-1"), "aliases: expected a list"),
+        (osv_record("x_1", osv_affected("PyPI", "", "introduced=0")), "package.name: "),
+        (osv_record("x_1", osv_affected("PyPI", "oak", "patched=1")), "'patched' is not one of"),
+        (osv_record("x_1", *[OAK] * (MAX_EVENTS + 1)), "oak has more than"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -55,9 +55,9 @@ def variants(value: Any) -> Iterator[Any]:
 
 
 def test_arbitrary_record_is_either_rejected_or_usable() -> None:
-    (component,) = read_sbom(case("sbom-ubuntu-22.04")).components
+    (component,) = read_sbom(read_case("sbom-ubuntu-22.04")).components
     statuses = set()
-    for variant in variants(json.loads(case("osv-ubuntu-purl-names-the-fix"))):
+    for variant in variants(json.loads(read_case("osv-ubuntu-purl-names-the-fix"))):
         try:
             advisory = read_advisory(json.dumps(variant).encode())
         except InvalidAdvisory as error:
@@ -72,7 +72,7 @@ def test_arbitrary_record_is_either_rejected_or_usable() -> None:
 
 def test_timestamps_and_summary_are_parsed() -> None:
     times = {"modified": "1970-01-01T01:00:01.234567891+01:00", "withdrawn": "0001-01-01T00:00:00Z"}
-    advisory = read_advisory(record("x_1", details="Two\n\x1blines", **times))
+    advisory = read_advisory(osv_record("x_1", details="Two\n\x1blines", **times))
     assert (advisory.modified_ms, advisory.is_withdrawn) == (1234, False)
     assert advisory.summary == "Two lines"
 
@@ -94,17 +94,17 @@ def test_timestamps_and_summary_are_parsed() -> None:
 def test_severity_is_parsed(
     of_record: dict[str, Any], of_entry: dict[str, Any], severity: tuple[SeverityLevel, float]
 ) -> None:
-    ((entry,),) = read_advisory(record("x_1", OAK | of_entry, **of_record)).entries.values()
+    ((entry,),) = read_advisory(osv_record("x_1", OAK | of_entry, **of_record)).entries.values()
     assert entry.severity == severity
 
 
 def test_records_are_grouped_by_aliases_and_upstream_but_not_by_related() -> None:
     records = (
-        record("GHSA-1", OAK, aliases=["CVE-2099-1"]),
-        record("PYSEC-1", OAK, aliases=["GHSA-1"]),
-        record("PYSEC-2", OAK, aliases=["GHSA-2"], related=["CVE-2099-1"]),
-        record("DSA-1", OAK, upstream=["PYSEC-1", "PYSEC-2"]),
-        record("x_1", aliases=["GHSA-2", "CVE-2099-1"], withdrawn="2026-01-01T00:00:00Z"),
+        osv_record("GHSA-1", OAK, aliases=["CVE-2099-1"]),
+        osv_record("PYSEC-1", OAK, aliases=["GHSA-1"]),
+        osv_record("PYSEC-2", OAK, aliases=["GHSA-2"], related=["CVE-2099-1"]),
+        osv_record("DSA-1", OAK, upstream=["PYSEC-1", "PYSEC-2"]),
+        osv_record("x_1", aliases=["GHSA-2", "CVE-2099-1"], withdrawn="2026-01-01T00:00:00Z"),
     )
     for advisories in permutations(map(read_advisory, records)):
         assert vulnerability_names(advisories) == {

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.v1 import artifact_pb2, vex_pb2
-from tests.unit.controller.features.supply.signers import pem_of
+from tests.unit.controller.features.supply.signers import encode_public_key
 
 CVE = "CVE-2099-0011"
 DIGEST, OTHER_DIGEST = "sha256:" + "1a" * 32, "sha256:" + "2b" * 32
@@ -18,13 +18,13 @@ LOGGER = "pkg:maven/org.example.logging/logger-core"
 VENDOR, STRANGER = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
-def signed(content: bytes, key: ec.EllipticCurvePrivateKey = VENDOR) -> vex_pb2.VexDocumentSpec:
+def signed_vex(content: bytes, key: ec.EllipticCurvePrivateKey = VENDOR) -> vex_pb2.VexDocumentSpec:
     return vex_pb2.VexDocumentSpec(content=content, signature=key.sign(content, ec.ECDSA(hashes.SHA256())))
 
 
-def vendor(**fields: Any) -> artifact_pb2.TrustedSigner:
+def vendor_signer(**fields: Any) -> artifact_pb2.TrustedSigner:
     if "root_certificate_pem" not in fields:
-        fields["public_key_pem"] = pem_of(VENDOR.public_key())
+        fields["public_key_pem"] = encode_public_key(VENDOR.public_key())
     fields.setdefault("uses", ["SIGNER_USE_VEX"])
     return artifact_pb2.TrustedSigner(name="vendor", **fields)
 
@@ -36,11 +36,11 @@ def openvex(*products: Any, **fields: Any) -> bytes:
     return json.dumps({**head, "statements": [statement]}).encode()
 
 
-def gateway(**fields: Any) -> artifact_pb2.ArtifactSpec:
+def gateway_artifact(**fields: Any) -> artifact_pb2.ArtifactSpec:
     fields = {"component": "gateway", "version": "1", "digest": DIGEST, **fields}
     return artifact_pb2.ArtifactSpec(kind="ARTIFACT_KIND_CONTAINER_IMAGE", **fields)
 
 
-def exemption(duration_s: int = 86_400, **fields: Any) -> vex_pb2.ExemptionSpec:
+def exemption_spec(duration_s: int = 86_400, **fields: Any) -> vex_pb2.ExemptionSpec:
     fields = {"vulnerability": CVE, "reason": "lookups are off", **fields}
     return vex_pb2.ExemptionSpec(expire_time={"seconds": wall_clock_ms() // 1000 + duration_s}, **fields)

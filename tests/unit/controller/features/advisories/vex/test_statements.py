@@ -18,7 +18,7 @@ from controller.fleet.supply.trust import SupplyTrust, read_signer
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import sign_envelope
 from souverix.v1.vex_pb2 import VexDocumentSpec
-from tests.support.builders.advisories import case
+from tests.support.builders.advisories import read_case
 from tests.unit.controller.features.advisories.vex.signing import (
     CVE,
     DIGEST,
@@ -26,26 +26,26 @@ from tests.unit.controller.features.advisories.vex.signing import (
     OTHER_DIGEST,
     STRANGER,
     VENDOR,
-    exemption,
-    gateway,
+    exemption_spec,
+    gateway_artifact,
     openvex,
-    signed,
-    vendor,
+    signed_vex,
+    vendor_signer,
 )
-from tests.unit.controller.features.supply.signers import DAY_MS, Authority, der, statement
+from tests.unit.controller.features.supply.signers import DAY_MS, FactoryCa, der_chain, in_toto_statement
 
 NOW_MS = 1_800_000_000_000
 SOURCE = SuppressionSource("document", frozenset({"zone"}), "user:alice")
-IMAGE = release_product(gateway(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
-NEXT_IMAGE = release_product(gateway(version="2", digest=OTHER_DIGEST))
+IMAGE = release_product(gateway_artifact(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
+NEXT_IMAGE = release_product(gateway_artifact(version="2", digest=OTHER_DIGEST))
 JAR = SbomComponent(Package("maven", "org.example.logging", "logger-core"), "2.14.1")
 DEB = SbomComponent(Package("deb", "ubuntu", "libcedar2"), "1:3.1-1", "cedar", "3.1-1", "22.04")
 RPM = SbomComponent(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "", "9.4")
 
 
 def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> VexVerdict:
-    trust = SupplyTrust("zone", (read_signer(vendor(**signer)),), frozenset(), 0, "")
-    return verify_document(signed(spec) if isinstance(spec, bytes) else spec, trust, now_ms)
+    trust = SupplyTrust("zone", (read_signer(vendor_signer(**signer)),), frozenset(), 0, "")
+    return verify_document(signed_vex(spec) if isinstance(spec, bytes) else spec, trust, now_ms)
 
 
 def suppresses(
@@ -83,7 +83,7 @@ def test_statement_applies_only_to_its_product_and_vulnerability(
 
 def test_statement_about_one_platform_does_not_affect_another() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
-    spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
+    spec, document = gateway_artifact(platforms=platforms), openvex(OTHER_DIGEST)
     assert [each for each in ("arm", "amd", "") if suppresses(document, product=release_product(spec, each))] == ["arm"]
 
 
@@ -114,7 +114,7 @@ def test_future_dated_statement_does_not_apply_yet() -> None:
 
 
 def cyclonedx(**affects: Any) -> bytes:
-    document = json.loads(case("cyclonedx-vex"))
+    document = json.loads(read_case("cyclonedx-vex"))
     document["components"] = [{"bom-ref": "jar", "purl": LOGGER}]
     document["vulnerabilities"][0]["affects"] = [{"ref": "jar", **affects}]
     return json.dumps(document).encode()
@@ -141,14 +141,14 @@ def test_cyclonedx_statement_applies_to_component_versions_within_its_product() 
     ],
 )
 def test_unrelated_csaf_document_suppresses_nothing(old: str, new: str) -> None:
-    text = json.dumps(json.loads(case("csaf-vex")))
+    text = json.dumps(json.loads(read_case("csaf-vex")))
     assert suppresses(text.encode(), package=RPM, product=HOST)
     assert not suppresses(text.replace(old, new).encode(), package=RPM, product=HOST)
 
 
 @pytest.mark.parametrize("document", [openvex(), openvex(LOGGER)], ids=["no product", "a package"])
 def test_attestation_applies_to_its_subject(document: bytes) -> None:
-    payload = statement("https://openvex.dev/ns", json.loads(document), "1a" * 32)
+    payload = in_toto_statement("https://openvex.dev/ns", json.loads(document), "1a" * 32)
     ours, theirs = (VexDocumentSpec(content=sign_envelope(PAYLOAD_TYPE, payload, key)) for key in (VENDOR, STRANGER))
     assert suppresses(ours)
     assert not suppresses(ours, product=NEXT_IMAGE)
@@ -162,10 +162,10 @@ def test_signer_is_trusted_only_for_its_components() -> None:
 
 
 def test_signer_is_trusted_until_its_certificate_expires() -> None:
-    authority, end_ms = Authority(now_ms=NOW_MS), NOW_MS + DAY_MS
-    ours, theirs = signed(openvex(DIGEST)), signed(openvex(DIGEST), STRANGER)
+    authority, end_ms = FactoryCa(now_ms=NOW_MS), NOW_MS + DAY_MS
+    ours, theirs = signed_vex(openvex(DIGEST)), signed_vex(openvex(DIGEST), STRANGER)
     for each in (ours, theirs):
-        each.certificates.extend(der(authority.issue("v", VENDOR.public_key(), until_ms=end_ms)))
+        each.certificates.extend(der_chain(authority.issue("v", VENDOR.public_key(), until_ms=end_ms)))
     root: Any = {"root_certificate_pem": authority.pem}
     assert suppresses(ours, **root)
     assert verdict_on(ours, **root).expire_ms == end_ms
@@ -174,13 +174,15 @@ def test_signer_is_trusted_until_its_certificate_expires() -> None:
 
 
 UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
-    "not signed by any signer": VexDocumentSpec(content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature),
+    "not signed by any signer": VexDocumentSpec(
+        content=openvex(LOGGER), signature=signed_vex(openvex(DIGEST)).signature
+    ),
     "not signed; provide": VexDocumentSpec(content=openvex(DIGEST)),
     "is not one of": openvex(DIGEST, status="fine"),
     "is not a valid timestamp": openvex(DIGEST, timestamp="yesterday"),
-    "no vulnerability statements": case("sbom-image"),
-    "not OpenVEX": case("osv-withdrawn"),
-    "draft": case("csaf-vex").replace(b"final", b"draft"),
+    "no vulnerability statements": read_case("sbom-image"),
+    "not OpenVEX": read_case("osv-withdrawn"),
+    "draft": read_case("csaf-vex").replace(b"final", b"draft"),
     "corrupt": gzip.compress(openvex(DIGEST))[:-5],
     "bytes when decompressed; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
     "statements; split": openvex(*["a"] * 201, subcomponents=["b"] * 100),
@@ -205,7 +207,7 @@ def mutations(value: Any) -> Iterator[Any]:
 
 @pytest.mark.parametrize("name", ["openvex-subcomponent", "cyclonedx-vex", "csaf-vex"])
 def test_invalid_value_never_widens_a_statement_to_other_software(name: str) -> None:
-    for mutated in mutations(json.loads(case(name))):
+    for mutated in mutations(json.loads(read_case(name))):
         found = Suppressions([(SOURCE, verdict_on(json.dumps(mutated).encode()))])
         for package in (JAR, RPM._replace(distro_release="8")):
             assert found.find("zone", [CVE, "CVE-2099-0007"], package, HOST) is None, mutated
@@ -224,7 +226,7 @@ def test_invalid_value_never_widens_a_statement_to_other_software(name: str) -> 
 )
 def test_exemption_applies_regardless_of_vex_statements(fields: Any, covered: Any) -> None:
     affected = verdict_on(openvex(DIGEST, status="affected"))
-    found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption(**fields))])
+    found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption_spec(**fields))])
     findings = ((JAR, IMAGE), (DEB, HOST))
     assert [each[0] for each in findings if found.find("zone", [CVE], *each)] == covered
 

@@ -22,8 +22,8 @@ from souverix.console.resources.actions import build_resource_action
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, observation_pb2, vex_pb2, vulnerability_pb2
 from tests.support.builders import advisories
-from tests.support.builders.advisories import CASES, case
-from tests.support.builders.feeds import archive_of, import_at
+from tests.support.builders.advisories import CASES, read_case
+from tests.support.builders.feeds import build_zip, import_feed
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.vex.signing import (
     CVE,
@@ -31,33 +31,39 @@ from tests.unit.controller.features.advisories.vex.signing import (
     LOGGER,
     OTHER_DIGEST,
     STRANGER,
-    exemption,
-    gateway,
+    exemption_spec,
+    gateway_artifact,
     openvex,
-    signed,
-    vendor,
+    signed_vex,
+    vendor_signer,
 )
-from tests.unit.controller.features.supply.sboms.running import add_node, carry, measure, start_apart, upload
-from tests.unit.controller.features.supply.supplied import create, verify_controller
+from tests.unit.controller.features.supply.sboms.running import (
+    add_node,
+    report_components,
+    start_disconnected,
+    transfer_bundle,
+    upload_sbom,
+)
+from tests.unit.controller.features.supply.supplied import create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, neighbours, record
-from tests.unit.controller.single_controllers import FEATURES, refusal, root_served
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, serve_sibling_domains, write_record
+from tests.unit.controller.single_controllers import FEATURES, expect_rpc_error, serve_root
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path / "root", (*FEATURES, audit.install)) as controller:
+    async with serve_root(tmp_path / "root", (*FEATURES, audit.install)) as controller:
         yield controller
 
 
 async def add_host(place: Controller, node: str, sbom: str = "image", domain: str = "") -> None:
-    document, domain = case(f"sbom-{sbom}"), domain or place.domain
+    document, domain = read_case(f"sbom-{sbom}"), domain or place.domain
     await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
     await place.host.blobs.put(digest := sha256_digest(document), document, domain)
     blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(document))
-    await record(place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob]))
+    await write_record(place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob]))
 
 
 async def learn(place: Controller, advisory: str = "maven-three-entries") -> None:
@@ -74,7 +80,7 @@ async def exempt(place: Controller, spec: Any, domain: str = "global", **call: A
     await place.stub.CreateExemption(request, **call)
 
 
-async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]:
+async def wait_for_suppressed_nodes(place: Controller, of: int = 1, cve: str = CVE) -> set[str]:
     """Waits until `of` nodes have the vulnerability, and returns those in which it is suppressed."""
     nodes = (await place.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
 
@@ -94,12 +100,12 @@ async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]
 
 
 async def check_case(root: Controller, name: str, expected: set[str], of: int, cve: str) -> None:
-    await verify_controller(root, vendor())
-    assert "not signed by any signer" in (await declare(root, "other", signed(case(name), STRANGER))).problem
-    assert not await suppressed(root, of, cve)
+    await verify_controller(root, vendor_signer())
+    assert "not signed by any signer" in (await declare(root, "other", signed_vex(read_case(name), STRANGER))).problem
+    assert not await wait_for_suppressed_nodes(root, of, cve)
 
-    document = await declare(root, "trusted", signed(case(name)))
-    assert await suppressed(root, of, cve) == expected
+    document = await declare(root, "trusted", signed_vex(read_case(name)))
+    assert await wait_for_suppressed_nodes(root, of, cve) == expected
     request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node=min(expected))
     assert not (await root.stub.ListNodeVulnerabilities(request)).vulnerabilities
     request.include_suppressed = True
@@ -109,7 +115,7 @@ async def check_case(root: Controller, name: str, expected: set[str], of: int, c
     assert why.reason.startswith("not affected: ")
 
     await root.stub.DeleteVexDocument(vex_pb2.DeleteVexDocumentRequest(name=document.name))
-    assert not await suppressed(root, of, cve)
+    assert not await wait_for_suppressed_nodes(root, of, cve)
 
 
 @pytest.mark.parametrize(
@@ -123,15 +129,15 @@ async def check_case(root: Controller, name: str, expected: set[str], of: int, c
 )
 async def test_image_cases_have_the_expected_outcomes(root: Controller, name: str, expected: set[str]) -> None:
     """Three releases and a host have the very same SBOM."""
-    sbom = await upload(root, case("sbom-image"))
+    sbom = await upload_sbom(root, read_case("sbom-image"))
     for node, spec in {
-        "named": gateway(sbom=sbom),
-        "newer": gateway(sbom=sbom, version="2", digest=OTHER_DIGEST),
-        "other": gateway(sbom=sbom, component="proxy", digest=sha256_digest(b"proxy")),
+        "named": gateway_artifact(sbom=sbom),
+        "newer": gateway_artifact(sbom=sbom, version="2", digest=OTHER_DIGEST),
+        "other": gateway_artifact(sbom=sbom, component="proxy", digest=sha256_digest(b"proxy")),
     }.items():
-        await create(root, spec, node)
+        await create_artifact(root, spec, node)
         await add_node(root, node)
-        await measure(
+        await report_components(
             root, node, node_pb2.ComponentState(name=spec.component, version=spec.version, digest=spec.digest)
         )
     await add_host(root, "host")
@@ -155,32 +161,32 @@ async def test_host_cases_have_the_expected_outcomes(
 
 
 async def test_exemption_does_not_cover_other_cves_in_the_advisory(root: Controller) -> None:
-    first, second = json.loads(case("osv-alma-related"))["related"]
+    first, second = json.loads(read_case("osv-alma-related"))["related"]
     await add_host(root, "host", "almalinux-9")
     await learn(root, "alma-related")
-    await exempt(root, exemption(vulnerability=first))
-    assert await suppressed(root, cve=first)
-    assert not await suppressed(root, cve=second)
+    await exempt(root, exemption_spec(vulnerability=first))
+    assert await wait_for_suppressed_nodes(root, cve=first)
+    assert not await wait_for_suppressed_nodes(root, cve=second)
 
 
 async def test_document_applies_while_its_signer_is_trusted_for_vex(root: Controller) -> None:
     await add_host(root, "host")
     await learn(root)
-    await verify_controller(root, vendor(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
-    assert "does not grant SIGNER_USE_VEX" in (await declare(root, "d", signed(openvex(LOGGER)))).problem
-    assert not await suppressed(root)
-    await verify_controller(root, vendor())
-    assert await suppressed(root)
+    await verify_controller(root, vendor_signer(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
+    assert "does not grant SIGNER_USE_VEX" in (await declare(root, "d", signed_vex(openvex(LOGGER)))).problem
+    assert not await wait_for_suppressed_nodes(root)
+    await verify_controller(root, vendor_signer())
+    assert await wait_for_suppressed_nodes(root)
     await verify_controller(root)
-    assert not await suppressed(root)
-    await verify_controller(root, vendor(expire_time=exemption(3600).expire_time))
-    assert await suppressed(root)
+    assert not await wait_for_suppressed_nodes(root)
+    await verify_controller(root, vendor_signer(expire_time=exemption_spec(3600).expire_time))
+    assert await wait_for_suppressed_nodes(root)
     root.clock.set_wall_clock(ahead_s=3600)
-    assert not await suppressed(root)
+    assert not await wait_for_suppressed_nodes(root)
     (listed,) = (await root.stub.ListVexDocuments(vex_pb2.ListVexDocumentsRequest())).documents
     assert "has expired" in listed.problem
     root.clock.set_wall_clock(ahead_s=0)
-    assert await suppressed(root)
+    assert await wait_for_suppressed_nodes(root)
 
 
 async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Controller) -> None:
@@ -189,69 +195,69 @@ async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Con
         await add_host(root, domain, domain=domain)
     await add_host(root, "top")
     await learn(root)
-    policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", spec={"signers": [vendor()]})
+    policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", spec={"signers": [vendor_signer()]})
     await root.stub.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
     for domain in ("a", "c"):
-        await declare(root, "d", signed(openvex(LOGGER)), domain)
-    await exempt(root, exemption(), "b")
-    assert await suppressed(root, 5) == {"a", "below", "b"}
+        await declare(root, "d", signed_vex(openvex(LOGGER)), domain)
+    await exempt(root, exemption_spec(), "b")
+    assert await wait_for_suppressed_nodes(root, 5) == {"a", "below", "b"}
     await verify_controller(root, closed=True)
-    assert await suppressed(root, 5) == {"b"}
+    assert await wait_for_suppressed_nodes(root, 5) == {"b"}
 
 
 async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
+    async with run_controller_tree(tmp_path) as tree:
+        top, zone = await start_disconnected(tree)
         await add_host(zone, "host")
         await learn(zone)
-        await verify_controller(top, vendor())
-        await declare(top, "first", signed(openvex(LOGGER)))
-        await carry(top, zone)
-        assert await suppressed(zone)
+        await verify_controller(top, vendor_signer())
+        await declare(top, "first", signed_vex(openvex(LOGGER)))
+        await transfer_bundle(top, zone)
+        assert await wait_for_suppressed_nodes(zone)
         correction = openvex(LOGGER, status="affected", timestamp="2021-01-01T00:00:00Z")
-        await declare(top, "correction", signed(correction))
-        await carry(top, zone)
-        assert not await suppressed(zone)
-        await exempt(top, exemption(3600))
-        await carry(top, zone)
+        await declare(top, "correction", signed_vex(correction))
+        await transfer_bundle(top, zone)
+        assert not await wait_for_suppressed_nodes(zone)
+        await exempt(top, exemption_spec(3600))
+        await transfer_bundle(top, zone)
         await top.stop()
         await zone.stop()
         await zone.start()
-        assert await suppressed(zone)
+        assert await wait_for_suppressed_nodes(zone)
         zone.clock.set_wall_clock(ahead_s=3600)
-        assert not await suppressed(zone)
+        assert not await wait_for_suppressed_nodes(zone)
 
 
 async def test_zone_user_can_create_and_view_exemptions_only_in_that_zone(tmp_path: Path) -> None:
-    async with neighbours(tmp_path) as top:
+    async with serve_sibling_domains(tmp_path) as top:
         for domain in ("global", THEIRS):
-            code, *_ = await refusal(exempt(top, exemption(), domain, **ALICE))
+            code, *_ = await expect_rpc_error(exempt(top, exemption_spec(), domain, **ALICE))
             assert code == grpc.StatusCode.PERMISSION_DENIED
-        await exempt(top, exemption(), THEIRS, **ADMIN)
-        await exempt(top, exemption(), OURS, **ALICE)
+        await exempt(top, exemption_spec(), THEIRS, **ADMIN)
+        await exempt(top, exemption_spec(), OURS, **ALICE)
         reply = await top.stub.ListExemptions(vex_pb2.ListExemptionsRequest(), **ALICE)
         assert [each.domain for each in reply.exemptions] == [OURS]
 
 
 async def test_invalid_declarations_are_rejected(root: Controller) -> None:
     for field, spec in (
-        ("reason", exemption(reason=" ")),
-        ("expire_time", exemption(0)),
-        ("expire_time", exemption(367 * 86_400)),
-        ("vulnerability", exemption(vulnerability="CVE-*")),
-        ("purl", exemption(purl="pkg:maven/logger-core")),
-        ("hosts_only", exemption(hosts_only=True, component="gateway")),
+        ("reason", exemption_spec(reason=" ")),
+        ("expire_time", exemption_spec(0)),
+        ("expire_time", exemption_spec(367 * 86_400)),
+        ("vulnerability", exemption_spec(vulnerability="CVE-*")),
+        ("purl", exemption_spec(purl="pkg:maven/logger-core")),
+        ("hosts_only", exemption_spec(hosts_only=True, component="gateway")),
     ):
-        assert f"spec.{field}" in (await refusal(exempt(root, spec)))[2]
+        assert f"spec.{field}" in (await expect_rpc_error(exempt(root, spec)))[2]
     for problem, content in (("not OpenVEX", b"{}"), ("split", openvex(DIGEST) + b" " * api.MAX_SPEC_BYTES)):
-        assert problem in (await refusal(declare(root, "d", signed(content))))[2]
+        assert problem in (await expect_rpc_error(declare(root, "d", signed_vex(content))))[2]
 
 
 async def test_documents_per_domain_are_limited(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_DOCUMENTS", 1)
-    spec = signed(openvex(DIGEST))
+    spec = signed_vex(openvex(DIGEST))
     first = await declare(root, "first", spec)
-    assert "delete" in (await refusal(declare(root, "second", spec)))[2]
+    assert "delete" in (await expect_rpc_error(declare(root, "second", spec)))[2]
     await root.stub.DeleteVexDocument(vex_pb2.DeleteVexDocumentRequest(name=first.name))
     await declare(root, "second", spec)
 
@@ -262,11 +268,11 @@ async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_pa
         assert not ran.exit_code, ran.err
         return ran.out + ran.err
 
-    spec = signed(openvex(DIGEST, "a name") + b" " * api.MAX_SPEC_BYTES)
+    spec = signed_vex(openvex(DIGEST, "a name") + b" " * api.MAX_SPEC_BYTES)
     (tmp_path / "vex").write_bytes(spec.content)
     (tmp_path / "sig").write_bytes(b'{"base64Signature":"%b"}' % base64.b64encode(spec.signature))
     assert "has no effect" in await run(f"create vex-document global/d {tmp_path}/vex --signature {tmp_path}/sig")
-    await verify_controller(root, vendor())
+    await verify_controller(root, vendor_signer())
     assert "ignored 1 statement" in await run("get vex-documents")
     assert "vendor" in await run("describe vex-document global/d")
     await run(f"create exemption global/e --vulnerability {CVE} --reason off --duration 1d --hosts-only")
@@ -287,13 +293,15 @@ async def test_statement_about_a_program_suppresses_only_its_libraries(root: Con
 
     The image contains terraform, built with Go 1.23.3, and gofmt, built with Go 1.26.8.
     """
-    await verify_controller(root, vendor())
-    artifact = await create(root, gateway(sbom=await upload(root, case(sbom))), "image")
-    entries = [advisories.affected("Go", name, "introduced=0") for name in ("stdlib", "github.com/cloudflare/circl")]
-    await import_at(root.stub, archive_of([advisories.record(CVE, *entries)]))
+    await verify_controller(root, vendor_signer())
+    artifact = await create_artifact(root, gateway_artifact(sbom=await upload_sbom(root, read_case(sbom))), "image")
+    entries = [
+        advisories.osv_affected("Go", name, "introduced=0") for name in ("stdlib", "github.com/cloudflare/circl")
+    ]
+    await import_feed(root.stub, build_zip([advisories.osv_record(CVE, *entries)]))
     product = {"@id": "pkg:golang/github.com/hashicorp/terraform", "subcomponents": [{"@id": "pkg:golang/stdlib"}]}
 
-    document = await declare(root, "terraform", signed(openvex(product)))
+    document = await declare(root, "terraform", signed_vex(openvex(product)))
 
     request = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name=artifact.name, include_suppressed=True)
     (listed,) = (await root.stub.ListArtifactVulnerabilities(request)).vulnerabilities
@@ -311,16 +319,16 @@ async def test_document_that_matches_no_finding_is_reported(root: Controller) ->
         return {row.split()[0] for row in table.splitlines() if problem in row}
 
     await root.declare("empty")
-    await verify_controller(root, vendor())
+    await verify_controller(root, vendor_signer())
     await add_host(root, "host")
-    await declare(root, "superseded", signed(openvex(LOGGER)))
-    await declare(root, "correction", signed(openvex(LOGGER, status="affected")))
-    await declare(root, "unrelated", signed(openvex("pkg:golang/example.org/proxy")))
-    await declare(root, "unused", signed(openvex(LOGGER)), "empty")
+    await declare(root, "superseded", signed_vex(openvex(LOGGER)))
+    await declare(root, "correction", signed_vex(openvex(LOGGER, status="affected")))
+    await declare(root, "unrelated", signed_vex(openvex("pkg:golang/example.org/proxy")))
+    await declare(root, "unused", signed_vex(openvex(LOGGER)), "empty")
     assert len(await list_documents_with("no matching finding so far")) == 4
 
     await learn(root)
-    assert not await suppressed(root)
+    assert not await wait_for_suppressed_nodes(root)
     assert await list_documents_with("no statement matches") == {"global/unrelated", "empty/unused"}
     assert not await list_documents_with("so far")
 
@@ -342,15 +350,15 @@ async def test_large_vendor_document_is_accepted_and_replicated(tmp_path: Path) 
         }
         for number in range(4000)
     ]
-    spec = signed(json.dumps(content, indent=6).encode())
+    spec = signed_vex(json.dumps(content, indent=6).encode())
     assert len(spec.content) > 2_500_000
     spec.content = gzip.compress(spec.content)
     assert len(spec.content) > api.MAX_SPEC_BYTES // 2
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
+    async with run_controller_tree(tmp_path) as tree:
+        top, zone = await start_disconnected(tree)
         await add_host(zone, "host")
         await learn(zone)
-        await verify_controller(top, vendor())
+        await verify_controller(top, vendor_signer())
         assert (await declare(top, "k3s", spec)).statement_count == 4001
-        await carry(top, zone)
-        assert await suppressed(zone)
+        await transfer_bundle(top, zone)
+        assert await wait_for_suppressed_nodes(zone)

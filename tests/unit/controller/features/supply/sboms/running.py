@@ -18,7 +18,7 @@ MANUAL = SyncSection(mode="manual")
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
 
 
-def complete(*purls: str, padding: int = 0) -> bytes:
+def complete_sbom(*purls: str, padding: int = 0) -> bytes:
     """An SBOM that covers all kinds of packages."""
     document = {
         "bomFormat": "CycloneDX",
@@ -29,24 +29,24 @@ def complete(*purls: str, padding: int = 0) -> bytes:
     return json.dumps(document).encode() + b" " * padding
 
 
-HOST = complete("pkg:deb/debian/bash@5")
+HOST = complete_sbom("pkg:deb/debian/bash@5")
 #: It has two chunks.
-VULNERABLE = complete(f"{LOG4J}@2.14.1", padding=140_000)
-FIXED = complete(f"{LOG4J}@2.17.1")
+VULNERABLE = complete_sbom(f"{LOG4J}@2.14.1", padding=140_000)
+FIXED = complete_sbom(f"{LOG4J}@2.17.1")
 
 
-def content_of(version: str) -> str:
+def release_digest(version: str) -> str:
     return sha256_digest(version.encode())
 
 
-async def upload(place: Controller, document: bytes, domain: str = "") -> Any:
+async def upload_sbom(place: Controller, document: bytes, domain: str = "") -> Any:
     request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
     return (await place.stub.UploadSbom(iter([request]))).sbom
 
 
-async def declare(place: Controller, domain: str, version: str, **spec: Any) -> None:
+async def declare_release(place: Controller, domain: str, version: str, **spec: Any) -> None:
     """Declares a release of the component "web"."""
-    spec = {"kind": "ARTIFACT_KIND_FILES", "digest": content_of(version), **spec}
+    spec = {"kind": "ARTIFACT_KIND_FILES", "digest": release_digest(version), **spec}
     request = artifact_pb2.CreateArtifactRequest(
         domain=domain,
         artifact_id=f"web-{version}",
@@ -67,19 +67,19 @@ async def add_node(place: Controller, node: str, domain: str = "") -> None:
     )
 
 
-def web(version: str, **fields: Any) -> node_pb2.ComponentState:
-    fields = {"name": "web", "digest": content_of(version), **fields}
+def web_state(version: str, **fields: Any) -> node_pb2.ComponentState:
+    fields = {"name": "web", "digest": release_digest(version), **fields}
     return node_pb2.ComponentState(version=version, **fields)
 
 
-async def measure(place: Controller, node: str, *components: node_pb2.ComponentState) -> None:
+async def report_components(place: Controller, node: str, *components: node_pb2.ComponentState) -> None:
     report = node_pb2.ActualState(components=components)
     await place.replica.journal().submit(
         lambda p: p.write(place.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
     )
 
 
-async def answer(place: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
+async def wait_for_exposures(place: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
     """Waits until these nodes have these exposures, and all others are not affected."""
     request = artifact_pb2.FindAffectedNodesRequest(purl=LOG4J, version_range="[2.0,2.17.1)", include_unknown=True)
     expected = {n: artifact_pb2.Exposure.Value(f"EXPOSURE_{e}") for n, e in exposures.items()}
@@ -92,14 +92,14 @@ async def answer(place: Controller, **exposures: str) -> artifact_pb2.FindAffect
     return found
 
 
-async def carry(source: Controller, to: Controller) -> bytes:
+async def transfer_bundle(source: Controller, to: Controller) -> bytes:
     request = controller_pb2.ExportBundleRequest(audience=to.name)
     bundle = b"".join([reply.data async for reply in source.stub.ExportBundle(request)])
     await result_of(to.stub.ImportBundle(iter([controller_pb2.ImportBundleRequest(data=bundle)])))
     return bundle
 
 
-async def start_apart(tree: Any) -> tuple[Controller, Controller]:
+async def start_disconnected(tree: Any) -> tuple[Controller, Controller]:
     """Starts a root, and a zone that connects only when it is told to."""
     top, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
     await tree.start()

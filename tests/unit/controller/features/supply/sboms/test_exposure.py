@@ -16,9 +16,9 @@ from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import artifact_pb2, observation_pb2
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 from tools.packages.interpreter import PINS
 
@@ -43,7 +43,7 @@ def agents_document(packages: Packages, version: str = "") -> bytes:
     return b"".join(value.chunks.values())
 
 
-def scanned(*purls: str, **more: Any) -> bytes:
+def scanner_sbom(*purls: str, **more: Any) -> bytes:
     """An SBOM of some scanner that says nothing of what it covers."""
     components = [
         {"type": "library", "bom-ref": str(number), "name": "x", "purl": purl} for number, purl in enumerate(purls)
@@ -54,23 +54,23 @@ def scanned(*purls: str, **more: Any) -> bytes:
 
 async def read(root: Controller, document: bytes) -> None:
     """Brings the SBOM of a node, and waits until it is read."""
-    await report(root, NODE, document)
+    await report_sbom(root, NODE, document)
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            counts = (await ask(root, "pkg:deb/x/y")).counts
+            counts = (await find_affected_nodes(root, "pkg:deb/x/y")).counts
             if counts.nodes and not counts.unknown_no_sbom and not counts.unknown_not_read:
                 return
             await asyncio.sleep(0.02)
 
 
-async def ask(root: Controller, purl: str, range_: str = "") -> Any:
+async def find_affected_nodes(root: Controller, purl: str, range_: str = "") -> Any:
     request = artifact_pb2.FindAffectedNodesRequest(purl=purl, version_range=range_, include_unknown=True)
     return await root.stub.FindAffectedNodes(request)
 
 
 async def exposure(root: Controller, purl: str, range_: str = "") -> str:
     """What is told of the node, by a word."""
-    reply = await ask(root, purl, range_)
+    reply = await find_affected_nodes(root, purl, range_)
     if not reply.nodes:
         assert reply.counts.not_affected == 1
         return "NOT_AFFECTED"
@@ -80,7 +80,7 @@ async def exposure(root: Controller, purl: str, range_: str = "") -> str:
 async def test_unscanned_package_types_are_unknown(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
-    reply = await ask(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
+    reply = await find_affected_nodes(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
     assert [(n.node, n.exposure) for n in reply.nodes] == [(NODE, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)]
     assert (reply.counts.not_affected, reply.counts.unknown_not_covered) == (0, 1)
     assert await exposure(root, "pkg:deb/debian/bash") == "NOT_AFFECTED"
@@ -110,7 +110,7 @@ async def test_bundled_interpreter_is_found(root: Controller, tmp_path: Path, mo
 async def test_source_package_query_finds_its_binary_packages(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
-    reply = await ask(root, "pkg:deb/debian/gcc-12?arch=source", "<=12.2.0-14")
+    reply = await find_affected_nodes(root, "pkg:deb/debian/gcc-12?arch=source", "<=12.2.0-14")
     assert [list(node.purls) for node in reply.nodes] == [
         ["pkg:deb/debian/gcc-12-base@12.2.0-14", "pkg:deb/debian/libstdc%2B%2B6@12.2.0-14%2Bb1"]
     ]
@@ -122,7 +122,7 @@ async def test_source_package_query_finds_its_binary_packages(root: Controller) 
 
 
 async def test_unreported_source_packages_are_unknown(root: Controller) -> None:
-    await read(root, scanned("pkg:deb/debian/libssl3@3.0.9-1", "pkg:deb/debian/bash@5.2-1"))
+    await read(root, scanner_sbom("pkg:deb/debian/libssl3@3.0.9-1", "pkg:deb/debian/bash@5.2-1"))
     assert await exposure(root, "pkg:deb/debian/openssl?arch=source") == "UNKNOWN_NOT_COVERED"
     assert await exposure(root, "pkg:deb/debian/bash?arch=source", "<6") == "UNKNOWN_VERSION"
 
@@ -130,7 +130,7 @@ async def test_unreported_source_packages_are_unknown(root: Controller) -> None:
 async def test_advisory_ranges_are_interpreted_correctly(root: Controller) -> None:
     await read(
         root,
-        scanned(
+        scanner_sbom(
             "pkg:npm/lodash@4.17.21",
             "pkg:npm/semver@7.5.1",
             "pkg:maven/org.apache.logging.log4j/log4j-core@2.14.1",
@@ -176,7 +176,7 @@ async def test_advisory_ranges_are_interpreted_correctly(root: Controller) -> No
 async def test_malformed_queries_are_rejected_with_the_error_position(
     root: Controller, purl: str, range_: str, place: str
 ) -> None:
-    code, _, message = await refusal(ask(root, purl, range_))
+    code, _, message = await expect_rpc_error(find_affected_nodes(root, purl, range_))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert place in message
 
@@ -191,7 +191,7 @@ async def test_malformed_queries_are_rejected_with_the_error_position(
     ids=["syft and trivy", "cdxgen", "no namespace"],
 )
 async def test_epoch_applies_in_every_notation(root: Controller, purl: str) -> None:
-    await read(root, scanned(purl))
+    await read(root, scanner_sbom(purl))
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<1:1.12.20-7.el9_1") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<2:0") == "AFFECTED"
     within = ">=1:1.12.0|<1:1.12.20-9.el9"
@@ -201,7 +201,7 @@ async def test_epoch_applies_in_every_notation(root: Controller, purl: str) -> N
 async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -> None:
     await read(
         root,
-        scanned(
+        scanner_sbom(
             "pkg:deb/debian/openssl@3.0.11-1?distro=debian-12",
             "pkg:pypi/zope.interface@6.1",
             "pkg:golang/github.com/Hashicorp/Vault@v1.9.0#api",
@@ -226,7 +226,7 @@ async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -
 
 async def test_possible_package_match_is_unknown(root: Controller) -> None:
     nameless = {"type": "library", "name": "log4j-core", "version": "2.14.1"}
-    document = json.loads(scanned("pkg:npm/lodash", "pkg:deb/curl@7.88", "pkg:maven/a/b@1"))
+    document = json.loads(scanner_sbom("pkg:npm/lodash", "pkg:deb/curl@7.88", "pkg:maven/a/b@1"))
     document["components"].append(nameless)
     await read(root, json.dumps(document).encode())
     log4j = "pkg:maven/org.apache.logging.log4j/log4j-core"
@@ -238,7 +238,7 @@ async def test_possible_package_match_is_unknown(root: Controller) -> None:
 
 @pytest.mark.parametrize(("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")])
 async def test_sbom_can_declare_its_own_completeness(root: Controller, aggregate: str, told: str) -> None:
-    await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
+    await read(root, scanner_sbom("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
     assert await exposure(root, "pkg:npm/semver") == told
     assert await exposure(root, "pkg:maven/a/b") == told
     assert await exposure(root, "semver") == told
@@ -261,7 +261,7 @@ async def test_fix_in_one_distribution_release_does_not_apply_to_another(
 async def test_plain_name_matches_all_package_types_with_their_own_version_ordering(root: Controller) -> None:
     await read(
         root,
-        scanned(
+        scanner_sbom(
             "pkg:maven/org.example/Logger@2.0-beta9",
             "pkg:deb/debian/liblogger1@2.0-1?upstream=logger&distro=debian-12",
             "pkg:npm/%40example/logger@1.9.0",
@@ -269,7 +269,7 @@ async def test_plain_name_matches_all_package_types_with_their_own_version_order
     )
 
     async def found(name: str, range_: str) -> list[str]:
-        (node,) = (await ask(root, name, range_)).nodes
+        (node,) = (await find_affected_nodes(root, name, range_)).nodes
         assert node.exposure == artifact_pb2.EXPOSURE_AFFECTED
         return [purl.partition("/")[0] for purl in node.purls]
 

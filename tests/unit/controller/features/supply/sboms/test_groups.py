@@ -19,33 +19,33 @@ from tests.unit.controller.features.supply.sboms.running import (
     HOST,
     LOG4J,
     add_node,
-    answer,
-    complete,
-    declare,
-    measure,
-    upload,
-    web,
+    complete_sbom,
+    declare_release,
+    report_components,
+    upload_sbom,
+    wait_for_exposures,
+    web_state,
 )
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 
-AFFECTED = complete(f"{LOG4J}@2.14.1")
-LATE = complete("pkg:deb/debian/dash@1")
+AFFECTED = complete_sbom(f"{LOG4J}@2.14.1")
+LATE = complete_sbom("pkg:deb/debian/dash@1")
 NODES = [f"n{number}" for number in range(6)]
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
-    async with tree_in(tmp_path) as controllers:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
+    async with run_controller_tree(tmp_path) as controllers:
         yield controllers
 
 
 @seeds(2, thorough=30)
-async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, seed: int) -> None:
+async def test_random_changes_and_restarts_match_a_per_node_model(tree: ControllerTree, seed: int) -> None:
     chance, root = random.Random(seed), tree.add("global")
     await tree.start()
     await root.host.blobs.put(sha256_digest(AFFECTED), AFFECTED, "global")
     for version, document in (("1", AFFECTED), ("2", FIXED)):
-        await declare(root, "global", version, sbom=await upload(root, document))
+        await declare_release(root, "global", version, sbom=await upload_sbom(root, document))
     for node in NODES:
         await add_node(root, node)
     hosts, versions = dict.fromkeys(NODES, HOST), dict.fromkeys(NODES, "")
@@ -54,7 +54,7 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, se
     for step in range(8):
         for node in chance.choices(NODES, k=3):
             versions[node] = chance.choice(["", "1", "2", "2"])
-            await measure(root, node, *map(web, filter(None, [versions[node]])))
+            await report_components(root, node, *map(web_state, filter(None, [versions[node]])))
         for node in chance.choices(NODES, k=4):
             hosts[node] = chance.choice([HOST, AFFECTED, LATE, b""])
             inventory = INVENTORY.message(observe_time={"seconds": 1 + NODES.index(node)})
@@ -71,7 +71,7 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, se
 
         expected = {node: unknown[host] for node, host in hosts.items() if host in unknown}
         affected = (node for node in NODES if hosts[node] == AFFECTED or versions[node] == "1")
-        await answer(root, **expected | dict.fromkeys(affected, "AFFECTED"))
+        await wait_for_exposures(root, **expected | dict.fromkeys(affected, "AFFECTED"))
         for number, node in enumerate(NODES, 1):
             lineage = root.body("global", f"nodes/{node}", NODE_SBOM)
             if hosts[node] not in unknown:
@@ -81,14 +81,16 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, se
                 assert lineage.releases[0].software_version == versions[node]
 
 
-async def test_node_is_not_read_until_its_releases_are_indexed_too(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_is_not_read_until_its_releases_are_indexed_too(
+    tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
     root = tree.add("global")
     await tree.start()
-    await declare(root, "global", "1", sbom=await upload(root, AFFECTED))
+    await declare_release(root, "global", "1", sbom=await upload_sbom(root, AFFECTED))
     for node in NODES[:2]:
         await add_node(root, node)
-    await measure(root, "n1", web("1"))
-    await answer(root, n1="AFFECTED")
+    await report_components(root, "n1", web_state("1"))
+    await wait_for_exposures(root, n1="AFFECTED")
     await root.stop()
 
     # Indexing pauses after n0, which shares its host SBOM with n1.
@@ -96,4 +98,4 @@ async def test_node_is_not_read_until_its_releases_are_indexed_too(tree: Tree, m
     await root.start()
     await root.clock.advance(seconds=5)
 
-    await answer(root, n1="UNKNOWN_NOT_READ")
+    await wait_for_exposures(root, n1="UNKNOWN_NOT_READ")

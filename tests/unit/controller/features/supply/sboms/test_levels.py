@@ -15,24 +15,24 @@ from tests.unit.controller.features.supply.sboms.running import (
     FIXED,
     VULNERABLE,
     add_node,
-    answer,
-    carry,
-    content_of,
-    declare,
-    measure,
-    start_apart,
-    upload,
-    web,
+    declare_release,
+    release_digest,
+    report_components,
+    start_disconnected,
+    transfer_bundle,
+    upload_sbom,
+    wait_for_exposures,
+    web_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import PlayedChild, tree_in
-from tests.unit.controller.sync.blob_steps import describe
+from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
+from tests.unit.controller.sync.blob_steps import write_domain_description
 from tools.lab.waiting import until
 
 
 async def run_on(zone: Controller, node: str, version: str) -> None:
     await add_node(zone, node)
-    await measure(zone, node, web(version))
+    await report_components(zone, node, web_state(version))
 
 
 async def sync_now(zone: Controller) -> None:
@@ -41,26 +41,26 @@ async def sync_now(zone: Controller) -> None:
 
 
 async def test_all_levels_can_answer_queries_wherever_the_release_is_declared(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
         await tree.start()
-        unused = await upload(top, FIXED)
-        await declare(top, "global", "0", sbom=unused)
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+        unused = await upload_sbom(top, FIXED)
+        await declare_release(top, "global", "0", sbom=unused)
+        await declare_release(top, "global", "1", sbom=await upload_sbom(top, VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
         await run_on(zone, "a", "1")
         await run_on(zone, "b", "2")
         for place in (top, region, zone):
-            await answer(place, a="AFFECTED", b="AFFECTED")
+            await wait_for_exposures(place, a="AFFECTED", b="AFFECTED")
         assert await region.host.blobs.missing([unused.digest])
 
 
 async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+    async with run_controller_tree(tmp_path) as tree:
+        top, zone = await start_disconnected(tree)
+        await declare_release(top, "global", "1", sbom=await upload_sbom(top, VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
         await run_on(zone, "a", "1")
         await run_on(zone, "b", "2")
 
@@ -74,41 +74,41 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
 
         await until(nothing_is_missing, "both SBOMs on both sides")
         for place in (top, zone):
-            await answer(place, a="AFFECTED", b="AFFECTED")
+            await wait_for_exposures(place, a="AFFECTED", b="AFFECTED")
 
 
 async def test_bundles_include_sboms_with_payloads_with_artifacts_or_on_request(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
-        piece = payload_pb2.UploadPayloadRequest(digest=content_of("1"), size_bytes=1, data=b"1")
+    async with run_controller_tree(tmp_path) as tree:
+        top, zone = await start_disconnected(tree)
+        piece = payload_pb2.UploadPayloadRequest(digest=release_digest("1"), size_bytes=1, data=b"1")
         await top.stub.UploadPayload(iter([piece]))
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(top, "global", "3", sbom=await upload(top, b"  " + VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
-        request = controller_pb2.ExportBundleRequest(audience=zone.name, payloads=[content_of("1")])
+        await declare_release(top, "global", "1", sbom=await upload_sbom(top, VULNERABLE))
+        await declare_release(top, "global", "3", sbom=await upload_sbom(top, b"  " + VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
+        request = controller_pb2.ExportBundleRequest(audience=zone.name, payloads=[release_digest("1")])
         bundle = b"".join([reply.data async for reply in top.stub.ExportBundle(request)])
         brought = iter([controller_pb2.ImportBundleRequest(data=bundle)])
         await result_of(zone.stub.ImportBundle(brought))
         for node, version in zip("abc", "123", strict=True):
             await run_on(zone, node, version)
-        await answer(zone, a="AFFECTED", b="AFFECTED", c="UNKNOWN_NOT_READ")
+        await wait_for_exposures(zone, a="AFFECTED", b="AFFECTED", c="UNKNOWN_NOT_READ")
 
-        await carry(zone, top)
-        await answer(top, a="AFFECTED", b="AFFECTED", c="AFFECTED")
-        await carry(top, zone)
-        await answer(zone, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+        await transfer_bundle(zone, top)
+        await wait_for_exposures(top, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+        await transfer_bundle(top, zone)
+        await wait_for_exposures(zone, a="AFFECTED", b="AFFECTED", c="AFFECTED")
 
 
 @pytest.mark.parametrize("kind", ["DATA_KIND_BLOBS", "DATA_KIND_PAYLOADS"])
 async def test_data_policy_restricts_release_sboms(tmp_path: Path, kind: Any) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await describe(zone, domain_pb2.DomainSpec(restricted_data=[kind]))
-        await declare(zone, "zone", "1", sbom=(sbom := await upload(zone, VULNERABLE)))
+        await write_domain_description(zone, domain_pb2.DomainSpec(restricted_data=[kind]))
+        await declare_release(zone, "zone", "1", sbom=(sbom := await upload_sbom(zone, VULNERABLE)))
         await run_on(zone, "a", "1")
-        await answer(zone, a="AFFECTED")
-        await answer(top, a="UNKNOWN_NOT_READ")
+        await wait_for_exposures(zone, a="AFFECTED")
+        await wait_for_exposures(top, a="UNKNOWN_NOT_READ")
         chunks = [chunk.digest for chunk in sbom.chunks]
 
         # As a parent that ignores the policy.
@@ -120,35 +120,35 @@ async def test_data_policy_restricts_release_sboms(tmp_path: Path, kind: Any) ->
             driver.send(sync_pb2.Frame(want_chunks=want))
             await until(lambda: answers, "the refusal")
         assert [(each.missing, each.data) for each in answers] == [(True, b"")]
-        await carry(zone, top)
+        await transfer_bundle(zone, top)
         assert await top.host.blobs.missing(chunks) == chunks
 
-        await describe(zone, domain_pb2.DomainSpec())
-        await answer(top, a="AFFECTED")
+        await write_domain_description(zone, domain_pb2.DomainSpec())
+        await wait_for_exposures(top, a="AFFECTED")
 
 
 async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         top = tree.add("global")
         ours = tree.add("ours", "global")
         tree.add("theirs", "global", master=top.name)
         await top.start()
         await ours.start()
         await until(lambda: ours.replica.state.authority.get_path("ours"), "the zone")
-        await declare(top, "theirs", "9", sbom=(foreign := await upload(top, VULNERABLE, "theirs")))
-        await declare(ours, "ours", "1", sbom=foreign)
+        await declare_release(top, "theirs", "9", sbom=(foreign := await upload_sbom(top, VULNERABLE, "theirs")))
+        await declare_release(ours, "ours", "1", sbom=foreign)
         # An SBOM of its own, which is said to consist of the foreign chunks.
-        own = await upload(top, FIXED, "ours")
+        own = await upload_sbom(top, FIXED, "ours")
         own.chunks.extend(foreign.chunks)
-        await declare(ours, "ours", "2", sbom=own)
+        await declare_release(ours, "ours", "2", sbom=own)
         await run_on(ours, "a", "1")
         await run_on(ours, "b", "2")
-        await answer(top, a="UNKNOWN_NOT_READ", b="UNKNOWN_INVALID_SBOM")
+        await wait_for_exposures(top, a="UNKNOWN_NOT_READ", b="UNKNOWN_INVALID_SBOM")
         await ours.stop()
 
         chunks = [chunk.digest for chunk in foreign.chunks]
         for domain, gets in (("ours", False), ("theirs", True)):
-            child = PlayedChild(top, f"{domain}-control", domain)
+            child = ScriptedChild(top, f"{domain}-control", domain)
             await child.begin()
             for claimed, sbom in (("ours", own), ("ours", foreign), ("global", foreign), ("theirs", foreign)):
                 want = {"domain": claimed, "digests": chunks[:1], "sbom": sbom.digest}

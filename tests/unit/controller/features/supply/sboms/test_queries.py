@@ -12,9 +12,9 @@ import grpc
 from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.features.supply.signers import NOW_MS
-from tests.unit.controller.features.supply.supplied import report
+from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -32,7 +32,7 @@ async def who_runs(root: Controller, range_: str, purl: str = "pkg:deb/debian/op
     return await root.stub.FindAffectedNodes(request)
 
 
-async def settled(root: Controller, holds: Any) -> Any:
+async def wait_for_complete_reply(root: Controller, holds: Any) -> Any:
     async with asyncio.timeout(DEADLINE_S):
         while not holds(reply := await who_runs(root, "<3.0.11", include_unknown=True)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
@@ -40,15 +40,15 @@ async def settled(root: Controller, holds: Any) -> Any:
 
 
 async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted(root: Controller) -> None:
-    await report(root, "old", bom_of(openssl="3.0.9", bash="5"))
-    await report(root, "new", bom_of(openssl="3.0.11"))
-    await report(root, "other", bom_of(bash="5"))
-    await report(root, "silent", None)
-    await report(root, "away", bom_of(openssl="3.0.8"), held=False)
-    await report(root, "broken", b'{"bomFormat": "CycloneDX", "specVersion": "1.6", "x": 1}')
+    await report_sbom(root, "old", bom_of(openssl="3.0.9", bash="5"))
+    await report_sbom(root, "new", bom_of(openssl="3.0.11"))
+    await report_sbom(root, "other", bom_of(bash="5"))
+    await report_sbom(root, "silent", None)
+    await report_sbom(root, "away", bom_of(openssl="3.0.8"), held=False)
+    await report_sbom(root, "broken", b'{"bomFormat": "CycloneDX", "specVersion": "1.6", "x": 1}')
     await root.clock.advance(seconds=10)
 
-    reply = await settled(root, lambda r: r.counts.unknown_not_read == 1 and r.counts.nodes == 6)
+    reply = await wait_for_complete_reply(root, lambda r: r.counts.unknown_not_read == 1 and r.counts.nodes == 6)
 
     assert [n.node for n in reply.nodes] == ["away", "broken", "old", "silent"]
     assert {n.node: n.exposure for n in reply.nodes} == {
@@ -70,22 +70,22 @@ async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted
 
 async def test_results_are_paginated_and_invalid_queries_are_rejected(root: Controller) -> None:
     for node in ("a", "b", "c"):
-        await report(root, node, bom_of(openssl="1.0"))
-    await settled(root, lambda r: r.counts.affected == 3)
+        await report_sbom(root, node, bom_of(openssl="1.0"))
+    await wait_for_complete_reply(root, lambda r: r.counts.affected == 3)
     first = await who_runs(root, "", page_size=2)
     second = await who_runs(root, "", page_size=2, page_token=first.next_page_token)
     assert [n.node for n in (*first.nodes, *second.nodes)] == ["a", "b", "c"]
     assert second.next_page_token == ""
     for purl, range_, field in (("open ssl", "", "purl"), ("pkg:deb/a/b", "=<1", "version_range")):
-        code, info, _ = await refusal(who_runs(root, range_, purl))
+        code, info, _ = await expect_rpc_error(who_runs(root, range_, purl))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_nodes_with_an_unknown_version_scheme_are_reported_as_unknown(root: Controller) -> None:
     document = json.loads(bom_of())
     document["components"] = [{"type": "library", "name": "x", "purl": "pkg:generic/x@7"}]
-    await report(root, "odd", json.dumps(document).encode())
-    await settled(root, lambda r: r.counts.unknown_not_covered == 1)
+    await report_sbom(root, "odd", json.dumps(document).encode())
+    await wait_for_complete_reply(root, lambda r: r.counts.unknown_not_covered == 1)
     reply = await who_runs(root, "<9", "pkg:generic/x", include_unknown=True)
     assert (reply.version_scheme, reply.counts.unknown_version) == ("", 1)
     assert list(reply.nodes[0].purls) == ["pkg:generic/x@7"]
@@ -98,22 +98,22 @@ async def test_wrong_chunks_for_a_digest_do_not_affect_other_nodes(root: Control
     other = bom_of(bash="1")
     other_digest = f"sha256:{hashlib.sha256(other).hexdigest()}"
     await root.host.blobs.put(other_digest, other, "global")
-    await report(root, "liar", None)
+    await report_sbom(root, "liar", None)
     inventory = observation_pb2.Inventory()
     value = inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(other))
     value.chunks.add(digest=other_digest, size_bytes=len(other))
     await root.replica.journal().submit(
         lambda p: p.write("global", "nodes/liar", INVENTORY, inventory, principal="node:liar")
     )
-    await settled(root, lambda r: r.counts.unknown_invalid_sbom == 1)
-    await report(root, "honest", good)
-    reply = await settled(root, lambda r: r.counts.affected >= 1)
+    await wait_for_complete_reply(root, lambda r: r.counts.unknown_invalid_sbom == 1)
+    await report_sbom(root, "honest", good)
+    reply = await wait_for_complete_reply(root, lambda r: r.counts.affected >= 1)
     assert "honest" in [n.node for n in reply.nodes if n.exposure == artifact_pb2.EXPOSURE_AFFECTED]
 
 
 async def test_node_sbom_lineage_is_stored_and_compared(root: Controller) -> None:
-    first = await report(root, "n1", bom_of(openssl="3.0.9", bash="5"))
-    await settled(root, lambda r: r.counts.affected == 1)
+    first = await report_sbom(root, "n1", bom_of(openssl="3.0.9", bash="5"))
+    await wait_for_complete_reply(root, lambda r: r.counts.affected == 1)
     request = artifact_pb2.GetSbomLineageRequest(node="n1")
 
     async def lineage(length: int) -> artifact_pb2.GetSbomLineageResponse:
@@ -124,8 +124,8 @@ async def test_node_sbom_lineage_is_stored_and_compared(root: Controller) -> Non
         return found
 
     await lineage(1)
-    second = await report(root, "n1", bom_of(openssl="3.0.11", curl="8"), 2)
-    await settled(root, lambda r: r.counts.not_affected == 1)
+    second = await report_sbom(root, "n1", bom_of(openssl="3.0.11", curl="8"), 2)
+    await wait_for_complete_reply(root, lambda r: r.counts.not_affected == 1)
     reply = await lineage(2)
     assert [v.digest for v in reply.versions] == [second, first]
     assert [v.component_count for v in reply.versions] == [2, 2]

@@ -23,39 +23,39 @@ from tests.unit.controller.features.supply.sboms.running import (
     LOG4J,
     VULNERABLE,
     add_node,
-    answer,
-    content_of,
-    declare,
-    measure,
-    upload,
-    web,
+    declare_release,
+    release_digest,
+    report_components,
+    upload_sbom,
+    wait_for_exposures,
+    web_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
 ARTIFACT = "domains/global/artifacts/web-1"
 
 
 async def test_release_package_is_found_by_measured_digest(root: Controller) -> None:
-    await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
-    await declare(root, "global", "2", sbom=await upload(root, FIXED))
-    await declare(root, "global", "3")
+    await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+    await declare_release(root, "global", "2", sbom=await upload_sbom(root, FIXED))
+    await declare_release(root, "global", "3")
     for node, components in {
-        "old": [web("1"), web("7", name="modem", digest="")],
-        "mislabelled": [web("2", digest=content_of("1"))],
-        "fixed": [web("2")],
+        "old": [web_state("1"), web_state("7", name="modem", digest="")],
+        "mislabelled": [web_state("2", digest=release_digest("1"))],
+        "fixed": [web_state("2")],
         "bare": [],
-        "unmeasured": [web("2", digest="")],
-        "damaged": [web("2", damage="a file has changed")],
-        "undeclared": [web("2", digest=content_of("other"))],
-        "undescribed": [web("3")],
-        "beside": [web("2"), web("7", name="modem")],
+        "unmeasured": [web_state("2", digest="")],
+        "damaged": [web_state("2", damage="a file has changed")],
+        "undeclared": [web_state("2", digest=release_digest("other"))],
+        "undescribed": [web_state("3")],
+        "beside": [web_state("2"), web_state("7", name="modem")],
     }.items():
         await add_node(root, node)
-        await measure(root, node, *components)
+        await report_components(root, node, *components)
 
-    reply = await answer(
+    reply = await wait_for_exposures(
         root,
         old="AFFECTED",
         mislabelled="AFFECTED",
@@ -83,45 +83,45 @@ async def test_release_package_is_found_by_measured_digest(root: Controller) -> 
 
 
 async def test_each_platform_has_its_own_sbom(root: Controller) -> None:
-    files = {each: content_of(each) for each in ("amd64", "arm64")}
+    files = {each: release_digest(each) for each in ("amd64", "arm64")}
     platforms: Any = [{"platform": {"architecture": a}, "digest": d} for a, d in files.items()]
-    platforms[1]["sbom"] = await upload(root, VULNERABLE)
+    platforms[1]["sbom"] = await upload_sbom(root, VULNERABLE)
     digest = sha256_digest(platform_list(files.items()).encode())
-    common = await upload(root, FIXED)
-    await declare(root, "global", "1", digest=digest, platforms=platforms, sbom=common)
+    common = await upload_sbom(root, FIXED)
+    await declare_release(root, "global", "1", digest=digest, platforms=platforms, sbom=common)
     for node, content in files.items():
         await add_node(root, node)
-        await measure(root, node, web("1", digest=content))
-    await answer(root, arm64="AFFECTED")
+        await report_components(root, node, web_state("1", digest=content))
+    await wait_for_exposures(root, arm64="AFFECTED")
 
 
 async def test_results_reflect_artifact_changes(root: Controller) -> None:
     await add_node(root, "n")
-    await measure(root, "n", web("1"))
-    await answer(root, n="UNKNOWN_NO_SBOM")
-    await declare(root, "global", "1", sbom=await upload(root, FIXED))
-    await answer(root)
+    await report_components(root, "n", web_state("1"))
+    await wait_for_exposures(root, n="UNKNOWN_NO_SBOM")
+    await declare_release(root, "global", "1", sbom=await upload_sbom(root, FIXED))
+    await wait_for_exposures(root)
 
     async def change(sbom: Any) -> None:
         artifact = artifact_pb2.Artifact(name=ARTIFACT, spec={"sbom": sbom})
         mask: Any = {"paths": ["spec.sbom"]}
         await root.stub.UpdateArtifact(artifact_pb2.UpdateArtifactRequest(artifact=artifact, update_mask=mask))
 
-    await change(vulnerable := await upload(root, VULNERABLE))
-    await answer(root, n="AFFECTED")
+    await change(vulnerable := await upload_sbom(root, VULNERABLE))
+    await wait_for_exposures(root, n="AFFECTED")
     del vulnerable.chunks[1]
     await change(vulnerable)
-    await answer(root, n="UNKNOWN_INVALID_SBOM")
+    await wait_for_exposures(root, n="UNKNOWN_INVALID_SBOM")
     await root.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=ARTIFACT, force=True))
-    await answer(root, n="UNKNOWN_NO_SBOM")
+    await wait_for_exposures(root, n="UNKNOWN_NO_SBOM")
 
 
 async def test_lineage_includes_and_compares_releases(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lineage, "MAX_VERSIONS", 3)
-    await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
-    await declare(root, "global", "2", sbom=await upload(root, FIXED))
+    await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+    await declare_release(root, "global", "2", sbom=await upload_sbom(root, FIXED))
     spec: Any = {"kind": "ARTIFACT_KIND_FILES", "component": "db", "version": "5"}
-    spec |= {"digest": content_of("5"), "sbom": await upload(root, HOST)}
+    spec |= {"digest": release_digest("5"), "sbom": await upload_sbom(root, HOST)}
     await root.stub.CreateArtifact(artifact_pb2.CreateArtifactRequest(domain="global", artifact_id="db", spec=spec))
     await add_node(root, "n")
 
@@ -133,12 +133,12 @@ async def test_lineage_includes_and_compares_releases(root: Controller, monkeypa
             newest = [each.software_version for each in (await ask()).releases[:1]]
             return newest == [components[0].version]
 
-        await measure(root, "n", *components)
+        await report_components(root, "n", *components)
         await until(is_newest, "the lineage")
 
-    await recorded(db := web("5", name="db"))
+    await recorded(db := web_state("5", name="db"))
     for version in "212":
-        await recorded(web(version), db, web("7", name="modem"))
+        await recorded(web_state(version), db, web_state("7", name="modem"))
 
     reply = await ask(component="web")
     assert [(v.component, v.software_version) for v in reply.releases] == [("web", "2"), ("web", "1"), ("db", "5")]
@@ -148,7 +148,7 @@ async def test_lineage_includes_and_compares_releases(root: Controller, monkeypa
         artifact_pb2.ComponentChange(purl=LOG4J, versions_before=["2.14.1"], versions_after=["2.17.1"])
     ]
     assert not (await ask()).compared
-    assert "modem" in (await refusal(ask(component="modem")))[2]
+    assert "modem" in (await expect_rpc_error(ask(component="modem")))[2]
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n"))).node
     assert [entry.component for entry in node.trust.sbom_lineage] == ["n", "web", "web", "db"]
 

@@ -18,7 +18,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from souverix.cli.commands.supply.artifacts import MAX_FILE_BYTES, read_sbom_file
 from souverix.client.errors import BadInput
 from souverix.trust.evidence.documents import BadDocument
-from tests.support.builders.advisories import case
+from tests.support.builders.advisories import read_case
 
 
 def component(name: str, version: str = "1.0", **more: Any) -> dict[str, Any]:
@@ -200,7 +200,7 @@ def test_malformed_spdx_is_rejected_with_the_error_location(package: Any, place:
 
 def test_trivy_spdx_and_cyclonedx_have_the_same_contents() -> None:
     """In SPDX, trivy 0.67.2 and 0.70.0 name the source package only in `sourceInfo`."""
-    from_spdx, from_cyclonedx = read_sbom(case("trivy-spdx")), read_sbom(case("trivy-cyclonedx"))
+    from_spdx, from_cyclonedx = read_sbom(read_case("trivy-spdx")), read_sbom(read_case("trivy-cyclonedx"))
     for field in ("components", "incomplete", "covers", "without_sources", "dependents"):
         assert getattr(from_spdx, field) == getattr(from_cyclonedx, field), field
     sources = {entry.package.name: (entry.source, entry.source_version) for entry in from_spdx.components}

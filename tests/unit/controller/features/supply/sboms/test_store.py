@@ -36,17 +36,17 @@ def find(store: SbomStore, package: Package, text: str = "", qualifiers: str = "
     return store.find(parse_package_query(package.purl() + qualifiers, text))
 
 
-def affected(store: SbomStore, text: str, package: Package = OPENSSL) -> list[int]:
+def affected_rows(store: SbomStore, text: str, package: Package = OPENSSL) -> list[int]:
     return [int(n) for n in find(store, package, text).affected.nonzero()[0]]
 
 
 def test_documents_are_found_by_component_version_range(store: SbomStore) -> None:
     store.add([("a", sbom((OPENSSL, "3.0.9"), (BASH, "5"))), ("b", sbom((OPENSSL, "3.0.11")))])
     store.add([("c", sbom((BASH, "5")))])
-    assert affected(store, "<3.0.11") == [0]
-    assert affected(store, "*") == [0, 1]
-    assert affected(store, "<9", BASH) == [0, 2]
-    assert affected(store, "*", Package("pypi", "", "openssl")) == []
+    assert affected_rows(store, "<3.0.11") == [0]
+    assert affected_rows(store, "*") == [0, 1]
+    assert affected_rows(store, "<9", BASH) == [0, 2]
+    assert affected_rows(store, "*", Package("pypi", "", "openssl")) == []
 
 
 def test_document_is_indexed_once(store: SbomStore) -> None:
@@ -63,7 +63,7 @@ def test_document_that_threads_add_concurrently_is_indexed_once(store: SbomStore
         results = list(threads.map(store.add, ([document] for document in documents for _ in range(4))))
 
     assert results == [store.lookup([digest]) for digest, _ in documents for _ in range(4)]
-    assert affected(store, "*") == list(range(100))
+    assert affected_rows(store, "*") == list(range(100))
 
 
 def test_packages_are_found_after_a_failed_transaction_is_retried(store: SbomStore) -> None:
@@ -76,7 +76,7 @@ def test_packages_are_found_after_a_failed_transaction_is_retried(store: SbomSto
 
     store.add(documents)
 
-    assert affected(store, "*") == [0]
+    assert affected_rows(store, "*") == [0]
 
 
 def test_incomparable_versions_are_reported_separately(store: SbomStore) -> None:
@@ -90,7 +90,7 @@ def test_incomparable_versions_are_reported_separately(store: SbomStore) -> None
 def test_rejected_documents_have_a_number_and_no_components(store: SbomStore) -> None:
     held = store.add([("bad", "SBOM_INVALID"), ("good", sbom((OPENSSL, "1")))])
     assert held["bad"].reason == "SBOM_INVALID"
-    assert affected(store, "*") == [1]
+    assert affected_rows(store, "*") == [1]
 
 
 def test_index_matches_a_scan_across_segments_and_batches(store: SbomStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,7 @@ def test_index_matches_a_scan_across_segments_and_batches(store: SbomStore, monk
                 for n, each in enumerate(documents)
                 if any(c.package == package and int(c.version) < bound for c in each.components)
             ]
-            assert affected(store, f"<{bound}", package) == scanned
+            assert affected_rows(store, f"<{bound}", package) == scanned
 
 
 def test_index_persists_and_is_rebuilt_if_its_layout_differs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +147,7 @@ def test_index_falls_back_to_memory_on_a_read_only_disk(tmp_path: Path, monkeypa
     monkeypatch.setattr(tables, "disk_unwritable_reason", lambda directory: "the disk is full")
     store = SbomStore(tmp_path / "sboms.sqlite")
     store.add([("a", sbom((OPENSSL, "3.0.9")))])
-    assert affected(store, "*") == [0]
+    assert affected_rows(store, "*") == [0]
     store.close()
     assert not list(tmp_path.iterdir())
 
