@@ -8,6 +8,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from souverix.v1 import artifact_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replacement import rebuild
+from tests.unit.controller.features.supply.artifact_steps import UNVERIFIABLE, VERIFIED
 from tests.unit.controller.features.supply.signers import (
     DIGEST,
     image_spec,
@@ -15,7 +16,6 @@ from tests.unit.controller.features.supply.signers import (
     slsa_provenance,
     trusted_signer,
 )
-from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED
 
 
 @pytest.fixture

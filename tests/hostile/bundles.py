@@ -23,7 +23,7 @@ from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, hea
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.hostile.zone import TIMEOUT_S, export_zone_bundle, read_signing_key
-from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
+from tools.benchmarks.partitioned_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup

@@ -30,7 +30,7 @@ from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
-from tests.hostile.here import InProcess, target_factory
+from tests.hostile.in_process import InProcess, target_factory
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)

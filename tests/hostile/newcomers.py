@@ -41,7 +41,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import enrollment_pb2
-from tests.hostile.here import InProcess
+from tests.hostile.in_process import InProcess
 from tests.hostile.mutations import mutate
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

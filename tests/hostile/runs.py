@@ -34,7 +34,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import stream_pb2
 from tests.hostile.mutations import mutate
 from tests.hostile.zone import export_zone_bundle, read_signing_key
-from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
+from tools.benchmarks.partitioned_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup

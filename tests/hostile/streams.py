@@ -16,7 +16,7 @@ from controller.nodelink.session_states import NodeSession, SessionState, Sessio
 from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.hostile import links
-from tests.hostile.here import InProcess, target_factory
+from tests.hostile.in_process import InProcess, target_factory
 
 #: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by somebody who knows
 #: the protocol but has no key. Damaged bytes mostly make the whole stream invalid.

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_pri
 
 from souverix.trust.errors import TokenRejected
 from souverix.trust.tokens import TokenRules, parse_keys, verify_token
-from tests.hostile.here import InProcess, target_factory
+from tests.hostile.in_process import InProcess, target_factory
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

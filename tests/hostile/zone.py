@@ -6,7 +6,7 @@ import grpc
 
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import controller_pb2
-from tools.benchmarks.cut_off_zone import REGION, ZONE, prepare_partitioned_zone, start_zone
+from tools.benchmarks.partitioned_zone import REGION, ZONE, prepare_partitioned_zone, start_zone
 from tools.lab.federation import LocalFederation
 from tools.lab.stubs import Stub
 

@@ -153,7 +153,7 @@ def test_every_failure_is_reported_with_a_fix(site: DiagnosedZone, tmp_path: Pat
     named(site.node(federation.address(ROOT)), "tls", "global-control in domain", "correct controllers")
     named(site.node(federation.enrollment_address(ZONE)), "role", "serves only enrollment", "the port")
     (tmp_path / "ahead").write_text("1200")
-    bent = [sys.executable, "-m", "tests.process.bent_clock", tmp_path / "ahead", NODE]
+    bent = [sys.executable, "-m", "tests.process.skewed_clock", tmp_path / "ahead", NODE]
     command = [*map(str, (*bent, *site.node_words()))]
     ahead = subprocess.run(command, capture_output=True, text=True, check=False)
     named(report_of(ahead), "clock", "20m ahead", "NTP")

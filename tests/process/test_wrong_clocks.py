@@ -44,7 +44,7 @@ class DatedFederation(LocalFederation):
                 self.set_ahead(domain, 0)
             python, module = command[0], command[3:]
             assert list(command[:3]) == [sys.executable, "-P", "-m"]
-            command = [python, "-m", "tests.process.bent_clock", str(self._ahead(domain)), *module]
+            command = [python, "-m", "tests.process.skewed_clock", str(self._ahead(domain)), *module]
         # Two arguments: a dataclass with slots is another class than the one that `super` alone would find.
         return super(DatedFederation, self)._start(name, command, environment)
 

@@ -32,8 +32,8 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
 from tests.scenarios import words
 from tests.scenarios.controllers import Controller, Output, connect
-from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search, sign_test_genesis
-from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search, sign_test_genesis
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 from tests.unit.federation.sealed_tree import write_batch_decision
 
 USER = "user:ann"

@@ -24,7 +24,7 @@ from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
 from tests.scenarios import words
 from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
-from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
 from tests.unit.federation.session_wire import SessionEnd, exchange_frames
 
 T = TypeVar("T")

@@ -22,8 +22,8 @@ from federation.writes.transfers import plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
+from tests.simulation.forwarding import forward_request
 from tests.simulation.history import Place, Tenure, WriteId, get_execution, identify
-from tests.simulation.passing import forward_request
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.world import InvariantViolated
 

@@ -24,7 +24,7 @@ from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.simulation.network import DOWN, UP, Connection
 from tests.simulation.world import InvariantViolated
-from tests.support.fakes.federation_fixture import continue_fork_search
+from tests.support.fakes.memory_controller import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica

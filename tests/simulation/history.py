@@ -24,7 +24,7 @@ from tests.simulation.world import InvariantViolated
 Place = tuple[StreamId, int]
 
 
-#: Ids that several controllers give to domains. See `tests.simulation.namesakes`.
+#: Ids that several controllers give to domains. See `tests.simulation.name_collisions`.
 SHARED_IDS = ("staging", "testing", "edge")
 
 #: The reason of every revocation that voids events which its author has received.

@@ -8,8 +8,8 @@ from functools import partial
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Fleet
-from tests.simulation.intrigue import KeyFaults
-from tests.simulation.namesakes import NameCollisions
+from tests.simulation.key_faults import KeyFaults
+from tests.simulation.name_collisions import NameCollisions
 from tests.simulation.retention import Retention
 from tests.simulation.world import World
 

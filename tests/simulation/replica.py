@@ -29,7 +29,7 @@ from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.world import InvariantViolated
-from tests.support.fakes.federation_fixture import continue_fork_search
+from tests.support.fakes.memory_controller import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller

@@ -28,7 +28,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.losses import list_reports
 from tests.simulation.moving import SiteMove
-from tests.simulation.namesakes import NODE
+from tests.simulation.name_collisions import NODE
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.retention import Retention

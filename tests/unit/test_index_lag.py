@@ -19,8 +19,8 @@ from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.index_lag import PENDING_NODES_METADATA
 from souverix.v1 import advice_pb2, artifact_pb2, attention_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.metrics.gauged import record_gauges
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.features.metrics.recorded_gauges import record_gauges
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.waiting import until

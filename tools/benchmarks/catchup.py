@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from souverix.v1 import controller_pb2
-from tools.benchmarks.cut_off_zone import (
+from tools.benchmarks.deployment import BenchmarkFederation
+from tools.benchmarks.partitioned_zone import (
     REGION,
     ZONE,
     has_applied,
@@ -25,7 +26,6 @@ from tools.benchmarks.cut_off_zone import (
     start_zone,
     zone_stream_heads,
 )
-from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
 from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.resident import cost

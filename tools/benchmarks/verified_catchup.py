@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from tools.benchmarks.catchup import EVENTS, CatchUp, catch_up
-from tools.benchmarks.cut_off_zone import plans, prepare_partitioned_zone, start_zone
 from tools.benchmarks.deployment import BenchmarkFederation
+from tools.benchmarks.partitioned_zone import plans, prepare_partitioned_zone, start_zone
 from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation

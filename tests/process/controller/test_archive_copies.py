@@ -16,7 +16,7 @@ from controller.config.history import HistorySection
 from controller.scheduling.steady_clock import wall_clock_ms
 from tests.support.processes.starter import free_port
 from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive
-from tests.unit.controller.replica.compacting import CompactingReplica, leader, small_segments
+from tests.unit.controller.replica.compacting_replica import CompactingReplica, leader, small_segments
 from tools.lab.waiting import DEADLINE_S
 
 __all__ = ["few_at_once", "leader", "small_segments"]

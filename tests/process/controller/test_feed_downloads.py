@@ -15,7 +15,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2
 from tests.support.builders.advisories import osv_affected, osv_record
 from tests.unit.controller.features.advisories.feeds.feed_items import wait_for_feed_items
-from tests.unit.controller.features.advisories.feeds.invented import pypi_archive
+from tests.unit.controller.features.advisories.feeds.sample_advisories import pypi_archive
 from tests.unit.controller.linked_federation import run_controller_tree
 from tools.lab.waiting import until
 

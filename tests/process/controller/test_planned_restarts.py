@@ -15,7 +15,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, payload_pb2, policy_pb2
 from tests.support.builders.archives import tar_of
 from tests.support.builders.components import APP, app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root

@@ -24,7 +24,7 @@ from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_revocation
 from souverix.v1 import authority_pb2, domain_pb2
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.support.processes.starter import ProcessStarter, accepts_connections, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

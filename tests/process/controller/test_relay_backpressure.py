@@ -11,7 +11,7 @@ import pytest
 from controller.nodelink.relay.stream import MAX_QUEUED_RESPONSES
 from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import relay_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.conftest import controller as controller
 from tests.unit.controller.nodelink.conftest import directory as directory

@@ -15,7 +15,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive
-from tests.unit.controller.replica.compacting import CompactingReplica, leader, small_segments
+from tests.unit.controller.replica.compacting_replica import CompactingReplica, leader, small_segments
 
 __all__ = ["few_at_once", "leader", "small_segments"]
 

@@ -11,12 +11,12 @@ import pytest
 import controller.readmodel.store.store as under_test
 from federation.events.aspects import NODE_SPEC
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_store import state_contents
+from tests.support.fakes.memory_store import state_contents
 from tests.unit.controller.readmodel.store.conftest import log as log
 from tests.unit.controller.readmodel.store.conftest import opened as opened
 from tests.unit.controller.readmodel.store.conftest import path as path
 from tests.unit.controller.readmodel.store.conftest import quick as quick
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState
 
 
 async def test_every_crash_image_is_either_recovered_correctly_or_discarded(

@@ -11,7 +11,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import controller_pb2
-from tests.process.hostile_input.played_child import Forger, HostileChild
+from tests.process.hostile_input.hostile_child import Forger, HostileChild
 from tools.lab.clients import Clients, lane_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup

@@ -12,7 +12,7 @@ from federation.events.clock import ms_to_hlc
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
 from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, AttackedFederation
-from tests.process.hostile_input.played_child import HostileChild, tampered_copy
+from tests.process.hostile_input.hostile_child import HostileChild, tampered_copy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 

@@ -12,9 +12,9 @@ import pytest
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.scripts import MAX_OUTPUT_BYTES
 from souverix.v1 import command_pb2
-from tests.unit.node.command_desk import CommandHarness
-from tests.unit.node.command_desk import harness as harness
-from tests.unit.node.made_up import command_frame
+from tests.unit.node.agent_fixtures import command_frame
+from tests.unit.node.command_harness import CommandHarness
+from tests.unit.node.command_harness import harness as harness
 
 
 async def test_allowed_script_runs_once_and_returns_its_output(harness: CommandHarness) -> None:

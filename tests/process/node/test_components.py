@@ -14,7 +14,7 @@ from controller.nodelink.reports import MAX_REPORT_BYTES
 from souverix.agent.v1 import action_pb2
 from souverix.node.work.supervision import supervise_updater
 from souverix.v1 import command_pb2, node_pb2
-from tests.unit.node.made_up import NODE, command_frame
+from tests.unit.node.agent_fixtures import NODE, command_frame
 from tests.unit.node.programs import run_program
 from tests.unit.node.scripted_controller import ScriptedController, serve_controller
 from tools.lab.waiting import until

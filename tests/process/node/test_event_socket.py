@@ -17,7 +17,7 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import Database
 from souverix.node.work import event_socket
 from souverix.node.work.event_socket import MAX_CONNECTIONS, MAX_LINE_BYTES
-from tests.unit.node.made_up import NODE, running_agent
+from tests.unit.node.agent_fixtures import NODE, running_agent
 from tests.unit.node.scripted_controller import ScriptedController, serve_controller
 from tools.lab.waiting import until
 

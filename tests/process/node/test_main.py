@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from souverix.node import status
 from souverix.node.main import main
-from tests.unit.node.made_up import command_frame
+from tests.unit.node.agent_fixtures import command_frame
 from tests.unit.node.programs import run_program, terminate_and_read_log
 from tests.unit.node.scripted_controller import ScriptedController, serve_controller
 from tools.lab.waiting import until

@@ -16,7 +16,7 @@ from souverix.node.work.wiping import StoredWipeOrder, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tools.lab.waiting import until
 
 

@@ -13,7 +13,7 @@ import httpx
 
 from souverix.node.helm.objects import Object
 from tests.support.processes.api_server import TOKEN
-from tests.unit.node.updaters.calling import write_config
+from tests.unit.node.updaters.updater_harness import write_config
 
 
 def write_kubeconfig(path: Path, address: str, token: str = TOKEN) -> Path:

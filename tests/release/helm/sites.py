@@ -11,7 +11,7 @@ from typing import Any
 from souverix.node.helm.objects import Object
 from souverix.node.updates.records import Measurement
 from tests.release.helm.cluster import Cluster
-from tests.unit.node.updaters.calling import REFUSED, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import REFUSED, UPDATERS, Target, Updater, write_config
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 

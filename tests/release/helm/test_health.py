@@ -12,7 +12,7 @@ import pytest
 from souverix.node.helm.objects import Object
 from tests.release.helm.sites import WITHIN_S, HelmSite
 from tests.support.builders.kubernetes_objects import resource, trunk, trunk_crd, workload
-from tests.unit.node.updaters.calling import Target, write_config
+from tests.unit.node.updaters.updater_harness import Target, write_config
 from tools.lab.waiting import wait_until
 
 

@@ -15,8 +15,8 @@ from souverix.node.updates.states import UpdateState
 from tests.process.secret_search import files_leaking
 from tests.release.helm.cluster import Cluster, write_kubeconfig
 from tests.support.processes.starter import ProcessStarter, free_port
-from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
-from tests.unit.node.updaters.updating_process import Application
+from tests.unit.node.updaters.updater_harness import DONE, NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_service import Application
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 

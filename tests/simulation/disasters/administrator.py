@@ -26,7 +26,7 @@ from tests.simulation import duties
 from tests.simulation.attention import confirm_membership, grant_key, require_rejoin_item
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
-from tests.support.fakes.federation_fixture import continue_fork_search
+from tests.support.fakes.memory_controller import continue_fork_search
 
 PRINCIPAL = "user:administrator"
 

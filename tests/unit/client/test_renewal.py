@@ -20,7 +20,12 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import access_pb2, enrollment_pb2, options_pb2, revocation_pb2
-from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import (
+    DOMAIN,
+    EnrollmentHarness,
+    create_enrollment_files,
+    serve_enrollment,
+)
 
 LIFE = timedelta(days=2)
 

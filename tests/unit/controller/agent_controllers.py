@@ -12,7 +12,7 @@ from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import LINK_STATE
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 from tools.lab.waiting import until
 

@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import tpm_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.features.supply.sboms.running import HOST
+from tests.unit.controller.features.supply.sboms.sbom_steps import HOST
 from tests.unit.controller.harness import Controller
 
 

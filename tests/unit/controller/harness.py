@@ -35,7 +35,7 @@ from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import ROOT, sign_test_genesis
+from tests.support.fakes.memory_controller import ROOT, sign_test_genesis
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub

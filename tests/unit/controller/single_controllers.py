@@ -35,7 +35,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 
 #: Without `lifecycle`, which would move the nodes of a test on.

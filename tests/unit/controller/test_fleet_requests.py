@@ -23,7 +23,7 @@ from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, availability_pb2, enrollment_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree

@@ -17,8 +17,8 @@ from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import attention_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.supply.sboms.running import HOST
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.features.supply.sboms.sbom_steps import HOST
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree

@@ -32,7 +32,7 @@ from souverix.client import AsyncClient, ClientError, Context
 from souverix.console.app import Console, Renderer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
-from tests.unit.controller.operated import ROOT, ZONE, OperatorCli
+from tests.unit.controller.operator_cli import ROOT, ZONE, OperatorCli
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S

@@ -19,7 +19,7 @@ from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, OperatorCli
+from tests.unit.controller.operator_cli import ADMIN, OPERATOR, ROOT, ZONE, OperatorCli
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 from tools.lab.waiting import DEADLINE_S

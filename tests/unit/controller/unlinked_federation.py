@@ -14,7 +14,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
 from federation.rules.root_succession import sign_succession
 from souverix.v1 import authority_pb2, signing_key_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, build_controller_config
 
 FEATURES = tuple(each.install for each in (peers, domains, rollouts, conflicts, audit))

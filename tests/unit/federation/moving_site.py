@@ -11,7 +11,7 @@ from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.v1.node_pb2 import ActualState
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 

@@ -13,7 +13,7 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)

@@ -20,7 +20,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
 
 #: Maximum number of frames in one exchange. More mean that the two sides never finish.
 MAX_FRAMES = 10_000

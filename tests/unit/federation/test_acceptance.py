@@ -12,7 +12,7 @@ from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import (
+from tests.support.fakes.memory_controller import (
     ROOT,
     MemoryController,
     child_controller,

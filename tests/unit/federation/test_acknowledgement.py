@@ -11,7 +11,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import write_node
 
 NOW_MS = 1_000

@@ -30,7 +30,7 @@ from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import CLOSING_ASPECTS
 from souverix.internal.v1 import aspect_pb2
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 
 REPOSITORY = Path(hatch_build.__file__).parent
 RELEASED = tomllib.loads(Path(__file__).with_name("released_aspects.toml").read_text())

@@ -14,7 +14,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture

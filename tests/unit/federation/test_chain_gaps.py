@@ -11,7 +11,7 @@ from federation.sync.settings import PeerRole
 from federation.sync.verification import DigestHistory, PeerVerification, Verdict
 from federation.writes.repair import truncate
 from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 from tests.unit.federation.session_wire import SessionEnd, exchange_frames, write_node
 

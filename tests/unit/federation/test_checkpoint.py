@@ -19,8 +19,8 @@ from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER
 from tests.simulation.run import simulate_fleet
 from tests.support.examples import seeds
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 
 
 def fresh_of(controller: MemoryController) -> FederationState:

@@ -9,7 +9,7 @@ from federation.events.identifiers import Lane
 from federation.sync.child_limits import DAY_MS, ChildBudget, DataCategory, LimitMeasure, read_child_limit
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController
 from tests.unit.federation.session_wire import (
     SessionEnd,
     connect_and_sync,

@@ -20,7 +20,7 @@ from federation.writes.stream_revocation import decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, continue_fork_search
+from tests.support.fakes.memory_controller import ROOT, MemoryController, continue_fork_search
 from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 
 

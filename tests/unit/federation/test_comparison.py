@@ -8,7 +8,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 
 def compare_both_logs(one: MemoryController, other: MemoryController) -> LogComparison:

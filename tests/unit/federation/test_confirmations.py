@@ -12,7 +12,7 @@ from federation.events.identifiers import Key
 from federation.writes.pending_records import pending_confirmations
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)

@@ -12,7 +12,7 @@ from federation.sync.bundles import BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, write_node
 
 INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)

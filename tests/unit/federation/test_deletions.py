@@ -22,7 +22,7 @@ from federation.writes.stream_revocation import last_valid_position
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 EXISTENCE = Key(ZONE, "policies/p1", aspects.EXISTENCE)

@@ -8,7 +8,7 @@ from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, child_controller, root_controller
 
 
 @pytest.mark.parametrize("is_lost", [True, False])

@@ -3,7 +3,7 @@ from __future__ import annotations
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 
 def test_new_domain_records_are_written_to_its_control_lane_in_dependency_order() -> None:

@@ -24,7 +24,7 @@ from federation.writes.transfers import authority_key
 from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.simulation.attention import confirm_membership
-from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller
 from tests.unit.federation.sealed_tree import (
     POLICY,
     ZONE,

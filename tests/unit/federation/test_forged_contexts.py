@@ -16,8 +16,8 @@ from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, prune_commits
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.node_pb2 import DesiredState
-from tests.support.fakes.federation_fixture import MemoryController
-from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.support.fakes.memory_controller import MemoryController
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 from tests.unit.federation.sealed_tree import ZONE, CompromisedTree, facts
 
 KEY = Key(ZONE, "nodes/n1", DESIRED_STATE)

@@ -12,7 +12,7 @@ from federation.events.codec import EventDecoder, stream_from_message
 from federation.sync import grants
 from federation.sync.grants import GrantRejected, admit, lost_incarnation, read_grant, verify_grant
 from souverix.internal.v1.sync_pb2 import SignedGrant
-from tests.support.fakes.federation_fixture import (
+from tests.support.fakes.memory_controller import (
     ROOT,
     MemoryController,
     child_controller,

@@ -9,7 +9,7 @@ from federation.sync.intake import Inbox
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", "1"), Lane.STATE)
 OTHER = STREAM._replace(lane=Lane.CONTROL)

@@ -18,7 +18,7 @@ from federation.events.incarnations import (
     is_valid_incarnation,
 )
 from souverix.internal.v1.facts_pb2 import LogRolledBack
-from tests.support.fakes.federation_fixture import START_MS, MemoryController
+from tests.support.fakes.memory_controller import START_MS, MemoryController
 
 CLOCKS_MS = [-1, 0, START_MS, START_MS + 10**12, 2**42 - 1, 2**60]
 

@@ -23,14 +23,14 @@ from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import (
+from tests.support.fakes.memory_controller import (
     ROOT,
     MemoryController,
     child_controller,
     continue_fork_search,
     root_controller,
 )
-from tests.support.fakes.federation_store import state_contents
+from tests.support.fakes.memory_store import state_contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 

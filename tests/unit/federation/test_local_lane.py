@@ -10,7 +10,7 @@ from federation.events.codec import stream_from_message
 from federation.sync.fork_search import answer_find_fork, answer_show_run, resolves_forks
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1.node_pb2 import ActualState
-from tests.support.fakes.federation_fixture import MemoryController, continue_fork_search
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
 from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 
 

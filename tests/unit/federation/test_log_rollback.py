@@ -19,7 +19,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, continue_fork_search
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, continue_fork_search
 from tests.unit.federation.session_wire import (
     SessionEnd,
     connect_and_sync,

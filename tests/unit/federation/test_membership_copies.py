@@ -16,7 +16,7 @@ from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, revocation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 
 def reconcile(at: MemoryController) -> MembershipCopies:

@@ -14,7 +14,7 @@ from federation.writes.moves import MovePhase
 from souverix.internal.v1.facts_pb2 import KeyGrant
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1.move_pb2 import MOVE_PHASE_ORDERED
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.federation.moving_site import NODE, REPORT, MovingSite
 
 

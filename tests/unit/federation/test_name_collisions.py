@@ -28,7 +28,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.job_pb2 import JobSpec
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import (
     connect_and_sync,
     exchange_frames,

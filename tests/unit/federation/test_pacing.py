@@ -14,7 +14,7 @@ from federation.sync.pacing import BURST, has_only_reports
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.federation.session_wire import SessionEnd, connect_and_sync, exchange_frames, write_node
 
 DOMAIN = "region-a"

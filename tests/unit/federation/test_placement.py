@@ -27,7 +27,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 OLD = "edge-a1"

@@ -28,8 +28,8 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 
 ZONE = "zone"
 

@@ -19,8 +19,8 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore
 
 ZONE, OTHER = "edge-a1", "edge-a2"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)

@@ -14,7 +14,7 @@ from federation.writes.proposal import FULL_BYTES, FULL_RUNS, MAX_EVENT_BYTES, P
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 P1_DIGEST = b"8 bytes."

@@ -12,7 +12,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import MAX_RUN_BYTES, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 

@@ -17,7 +17,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 from tests.unit.federation.sealed_tree import ZONE, CompromisedTree
 from tests.unit.federation.session_wire import connect_and_sync, policy_versions
 

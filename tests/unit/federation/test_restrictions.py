@@ -25,8 +25,8 @@ from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import MemoryController, child_controller
-from tests.support.fakes.federation_store import MemoryStore, state_contents
+from tests.support.fakes.memory_controller import MemoryController, child_controller
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 from tests.unit.federation.sealed_tree import (
     ZONE,
     CompromisedTree,

@@ -27,7 +27,7 @@ from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.support.builders.components import app_state, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, continue_fork_search
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, continue_fork_search
 from tests.unit.federation.session_wire import connect_and_sync
 
 DAY_MS = 86_400_000

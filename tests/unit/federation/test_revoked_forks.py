@@ -19,7 +19,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import continue_fork_search
+from tests.support.fakes.memory_controller import continue_fork_search
 from tests.unit.federation.sealed_tree import POLICY, ZONE, CompromisedTree, facts, runs_of, stream_of, winning_version
 from tests.unit.federation.session_wire import connect_and_sync
 

@@ -26,7 +26,7 @@ from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
 from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootSuccession
-from tests.support.fakes.federation_fixture import (
+from tests.support.fakes.memory_controller import (
     ROOT,
     MemoryController,
     child_controller,

@@ -29,14 +29,14 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
-from tests.support.fakes.federation_fixture import (
+from tests.support.fakes.memory_controller import (
     ROOT,
     MemoryController,
     child_controller,
     root_controller,
     sign_test_genesis,
 )
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_store import MemoryStore
 
 VERIFIER = Ed25519Verifier()
 R0, R1, R2, R3 = (Ed25519Signer.generate() for _ in range(4))

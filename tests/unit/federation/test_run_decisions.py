@@ -10,7 +10,7 @@ from federation.events.identifiers import Key
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
-from tests.support.fakes.federation_store import state_contents
+from tests.support.fakes.memory_store import state_contents
 from tests.unit.federation.sealed_tree import (
     ZONE,
     CompromisedTree,

@@ -10,7 +10,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.scratch import ScratchState
 from federation.state.state import FederationState
-from tests.support.fakes.federation_fixture import ROOT, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, child_controller, root_controller
 
 
 def describe(state: FederationState) -> object:

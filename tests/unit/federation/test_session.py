@@ -13,7 +13,7 @@ from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncT
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import (
     connect_and_sync,
     exchange_frames,

@@ -8,7 +8,7 @@ from federation.sync.credit import MAX_CREDIT_BYTES
 from federation.sync.handshake import CREDIT_BYTES, VERSIONS
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import observation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, open_session
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
 from tests.unit.federation.session_wire import SessionEnd, connect_and_sync, exchange_frames, open_session
 
 

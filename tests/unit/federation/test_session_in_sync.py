@@ -8,7 +8,7 @@ from federation.events.clock import ms_to_hlc
 from federation.sync.phases import SyncPhase
 from federation.sync.settings import HEARTBEAT_MS
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller
 from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, open_session, policy_versions
 
 

@@ -15,9 +15,9 @@ from federation.sync.link.transport import MAX_FRAME_BYTES
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.federation.session_wire import policy_versions
-from tests.unit.federation.slow_line import SlowLink
+from tests.unit.federation.slow_link import SlowLink
 
 THIN, FAR, FAST = (32, 600), (256, 5000), (100_000, 0)
 SLOW = pytest.mark.parametrize("path", [THIN, FAR], ids=["thin", "far"])

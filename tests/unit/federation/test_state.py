@@ -17,7 +17,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 

@@ -14,7 +14,7 @@ from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS

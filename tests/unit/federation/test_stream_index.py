@@ -23,7 +23,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.storage import checkpoint, checkpoint_restore
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_store import MemoryStore
 
 STREAM = StreamId("zone", Origin("zone-control", "1"), Lane.STATE)
 MAX_TIME_MS = 20

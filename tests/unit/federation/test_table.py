@@ -11,7 +11,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Origin
 from federation.state.scan import StateScan
 from federation.state.table import Aspects, ColdSubjects, SubjectTable
-from tests.support.fakes.federation_fixture import MemoryController, root_controller
+from tests.support.fakes.memory_controller import MemoryController, root_controller
 
 ZONE = "edge-a1"
 NODE = "nodes/n1"

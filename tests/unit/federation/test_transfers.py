@@ -16,7 +16,7 @@ from federation.writes.transfers import (
     release_key,
 )
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 def tree() -> tuple[MemoryController, MemoryController]:

@@ -25,7 +25,7 @@ from federation.sync.verification import (
 from souverix.internal.v1.verification_pb2 import StateDigest, StateReport
 from souverix.v1 import data_policy_pb2, domain_pb2
 from tests.support.divergence import merge_bug
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 POLICIES = Section(ROOT, POLICY.lane)
 

@@ -15,8 +15,8 @@ from federation.writes import deferred_revocations
 from federation.writes.pending_records import iter_pending_drop_records
 from federation.writes.receipt import Receipt
 from federation.writes.stream_revocation import decide_revocation
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore
 
 Tree = tuple[MemoryController, MemoryController, MemoryController]
 

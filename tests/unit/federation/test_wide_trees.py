@@ -14,7 +14,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import SPARSE_COMMITS_PER_RUN, Outbox
 from federation.sync.settings import PeerRole
 from souverix.v1.authority_pb2 import AuthorityRecord
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.federation.session_wire import write_node
 
 PARENTS = {"group": ROOT, "a": "group", "a-site": "a", "b": "group", "c": ROOT}

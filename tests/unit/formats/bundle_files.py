@@ -14,7 +14,7 @@ from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 
 SET_ID = "0123456789abcdef0123456789abcdef"
 

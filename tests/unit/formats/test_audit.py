@@ -25,7 +25,7 @@ from souverix.formats.bundle.layout import AUDITORS, encode_for_signing, header
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.v1 import audit_pb2, signing_key_pb2
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 from tests.unit.formats.bundle_files import manifest_of, segments_of
 
 REGION, ZONE = "region-a", "edge-a1"

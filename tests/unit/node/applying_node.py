@@ -20,7 +20,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import node_pb2
-from tests.unit.node.made_up import NODE, ManualClock, open_database
+from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")

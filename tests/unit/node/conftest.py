@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.node.made_up import AFTER_TEST
+from tests.unit.node.agent_fixtures import AFTER_TEST
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
 from tests.support.builders.components import app_state
-from tests.unit.node.made_up import NODE, command_frame, config_only_spec, running_agent
+from tests.unit.node.agent_fixtures import NODE, command_frame, config_only_spec, running_agent
 from tests.unit.node.scripted_controller import ScriptedController, fence, serve_controller
 from tools.lab.waiting import until
 

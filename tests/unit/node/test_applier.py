@@ -31,8 +31,8 @@ from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
 from tests.support.builders.images import Blobs
+from tests.unit.node.agent_fixtures import config_only_spec
 from tests.unit.node.applying_node import QUICK, SLOW, Node, gateway_config
-from tests.unit.node.made_up import config_only_spec
 from tests.unit.node.updates.delivered import store_archive
 from tools.lab.waiting import until
 

@@ -18,7 +18,7 @@ from souverix.node.link.authentication import Authenticator
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree, create_child_ca
-from tests.unit.node.made_up import NODE, command_frame
+from tests.unit.node.agent_fixtures import NODE, command_frame
 from tests.unit.node.scripted_controller import fence
 
 Response = nodelink_pb2.ConnectResponse

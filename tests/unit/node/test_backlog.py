@@ -11,7 +11,7 @@ from souverix.node.storage.backlog import NUMBERING_BATCH, Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from tests.support.builders.components import app_state
-from tests.unit.node.made_up import NODE, inventory_report, open_database, state_report
+from tests.unit.node.agent_fixtures import NODE, inventory_report, open_database, state_report
 
 
 def backlog(path: Path, max_reports: int = 100, max_chunk_bytes: int = 1000) -> Backlog:

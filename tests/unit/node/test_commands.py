@@ -20,9 +20,9 @@ from souverix.node.work.collected_logs import CollectedLogs
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.support.builders.components import app_state
 from tests.support.clock import Clock
-from tests.unit.node.command_desk import CommandHarness
-from tests.unit.node.command_desk import harness as harness
-from tests.unit.node.made_up import NOW_US, command_frame, config_only_spec
+from tests.unit.node.agent_fixtures import NOW_US, command_frame, config_only_spec
+from tests.unit.node.command_harness import CommandHarness
+from tests.unit.node.command_harness import harness as harness
 from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED

@@ -11,7 +11,7 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.documents import Json, sha256_digest
 from souverix.trust.secret_values import encrypt_secret
-from tests.unit.node.made_up import NODE, NOW_US, open_database
+from tests.unit.node.agent_fixtures import NODE, NOW_US, open_database
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@ from __future__ import annotations
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.inventory import change_digest, collect_inventory, evaluate_health
 from souverix.v1 import node_pb2, observation_pb2
-from tests.unit.node.made_up import NOW_US
+from tests.unit.node.agent_fixtures import NOW_US
 
 GIB = 1024**3
 

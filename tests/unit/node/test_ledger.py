@@ -7,7 +7,7 @@ import pytest
 from souverix.node.clock import US_PER_S
 from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, build_result
 from souverix.v1 import command_pb2
-from tests.unit.node.made_up import LATER_US, NODE, NOW_US, command_frame, open_database
+from tests.unit.node.agent_fixtures import LATER_US, NODE, NOW_US, command_frame, open_database
 
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 PURGED_FROM_US = LATER_US + PURGE_SKEW_S * US_PER_S + 1

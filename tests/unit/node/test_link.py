@@ -34,7 +34,7 @@ from souverix.node.link.link import (
     Link,
 )
 from souverix.node.link.link_states import TRANSITIONS, LinkState, LinkTrigger
-from tests.unit.node.made_up import command_frame
+from tests.unit.node.agent_fixtures import command_frame
 from tests.unit.node.scripted_controller import fence
 
 SILENCE_LIMIT_S = 9.0

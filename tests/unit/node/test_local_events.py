@@ -15,7 +15,7 @@ from souverix.node.storage.statedir import StateDir
 from souverix.node.work.local_events import AGENT, INFO, LONG_OUTAGE_S, MAX_PROGRAMS, LocalEvents
 from souverix.trust.event_limits import MAX_TEXT_LENGTH, MAX_VALUES
 from souverix.v1 import observation_pb2
-from tests.unit.node.made_up import NODE, NOW_US, ManualClock, open_database, state_report
+from tests.unit.node.agent_fixtures import NODE, NOW_US, ManualClock, open_database, state_report
 
 
 class EventHarness:

@@ -20,7 +20,7 @@ from souverix.node.storage.statedir import open_database
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import public_key_hash
-from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files
+from tests.unit.controller.enrollment_harness import DOMAIN, create_enrollment_files
 from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest

@@ -18,7 +18,7 @@ from souverix.node.relay.store import (
 )
 from souverix.node.storage.statedir import Database, open_database
 from tests.support.small_disk import no_free_space
-from tests.unit.node.made_up import AFTER_TEST
+from tests.unit.node.agent_fixtures import AFTER_TEST
 
 
 def stored_batch(first: int, last: int = 0, *, node: str = "n1", source: str = "s1", time_us: int = 5) -> StoredBatch:

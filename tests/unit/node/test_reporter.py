@@ -17,7 +17,7 @@ from souverix.node.storage.statedir import Database
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.v1 import node_pb2, observation_pb2
-from tests.unit.node.made_up import NODE, ManualClock, open_database
+from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 DAY_S = 86_400

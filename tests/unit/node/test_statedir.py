@@ -12,7 +12,7 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.node.storage.statedir import StateDir, open_read_only, open_when_writable
 from tests.support.small_disk import no_free_space
-from tests.unit.node.made_up import NODE
+from tests.unit.node.agent_fixtures import NODE
 
 
 def test_a_directory_serves_one_agent_at_a_time(tmp_path: Path) -> None:

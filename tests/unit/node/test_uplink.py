@@ -10,7 +10,7 @@ import pytest
 from souverix.node.link import uplink
 from souverix.node.link.uplink import LossEstimator, SegmentCounts, Uplink
 from souverix.payloads.files import PayloadChunk, PayloadChunks
-from tests.unit.node.made_up import agent_settings
+from tests.unit.node.agent_fixtures import agent_settings
 
 
 def test_loss_is_measured_over_at_least_the_last_hundred_segments() -> None:

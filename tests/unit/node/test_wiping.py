@@ -15,7 +15,7 @@ from souverix.node.work.wiping import StoredWipeOrder, has_wipe_order, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

@@ -28,7 +28,7 @@ from federation.writes.proposal import Proposal
 from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.support.fakes.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tests.unit.controller.features.attention.attention_steps import create_nodes, write_link_state
 from tests.unit.controller.harness import Controller

@@ -10,7 +10,7 @@ import pytest
 from controller.fleet.attention.signals import CaKeySignal
 from souverix.pkcs11.keys import Pkcs11Key
 from tests.support.processes.softhsm import SoftHsm
-from tests.unit.controller.features.rotation.rotating import REGION, ZONE, run_rotation_tree
+from tests.unit.controller.features.rotation.rotation_tree import REGION, ZONE, run_rotation_tree
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 

@@ -32,7 +32,7 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import artifact_pb2, attestation_pb2, lifecycle_pb2, tpm_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
@@ -50,7 +50,7 @@ from tests.unit.controller.nodelink.conftest import controller as controller
 from tests.unit.controller.nodelink.conftest import directory as directory
 from tests.unit.controller.nodelink.drift_steps import write_records
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.node.made_up import NODE, running_agent
+from tests.unit.node.agent_fixtures import NODE, running_agent
 from tools.lab.boot import EV_IPL, KERNEL, LOADERS, Event, boot, boot_events, efi_start_event, encode_boot_log
 from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until

@@ -25,7 +25,7 @@ from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
 from souverix.v1.supply_chain_pb2 import KEY_STORAGE_UNPROVED_TPM
 from tests.support.builders.components import running_app
 from tests.unit.controller.agent_controllers import agent_signing_key
-from tests.unit.controller.enrolling import DOMAIN, RELAY, create_enrollment_files
+from tests.unit.controller.enrollment_harness import DOMAIN, RELAY, create_enrollment_files
 from tests.unit.controller.features.enrollment.tpm_machines import TpmSite, expect_rpc_status, run_tpm_site
 from tests.unit.controller.nodelink.scripted_links import sign_report_batch
 from tools.lab.waiting import until

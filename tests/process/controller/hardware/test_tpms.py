@@ -32,8 +32,8 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2, revocation_pb2, tpm_pb2
-from tests.support.fakes.federation_fixture import child_controller, root_controller
-from tests.unit.controller.enrolling import DOMAIN, RELAY, create_enrollment_files
+from tests.support.fakes.memory_controller import child_controller, root_controller
+from tests.unit.controller.enrollment_harness import DOMAIN, RELAY, create_enrollment_files
 from tests.unit.controller.features.enrollment.tpm_machines import TpmSite, expect_rpc_status, run_tpm_site
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until

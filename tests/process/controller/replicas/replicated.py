@@ -21,7 +21,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files
+from tests.unit.controller.enrollment_harness import DOMAIN, create_enrollment_files
 from tools.lab.channels import open_channel
 from tools.lab.processes import free_port
 from tools.lab.stubs import Stub

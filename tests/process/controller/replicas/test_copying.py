@@ -29,7 +29,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2, replica_pb2
 from tests.process.controller.replicas.replicated import SBOM, Replicas, read_stream, upload_payload
-from tests.unit.controller.enrolling import DOMAIN
+from tests.unit.controller.enrollment_harness import DOMAIN
 from tools.lab.channels import open_channel
 from tools.lab.waiting import until
 

@@ -8,7 +8,7 @@ from controller.features.advisories.feeds import distribution
 from controller.features.advisories.feeds.live import LiveFeeds
 from tests.process.controller.replicas.replicated import Replicas
 from tests.support.builders.feeds import import_feed
-from tests.unit.controller.features.advisories.feeds.invented import feed_summary, fir_advisory, pypi_archive
+from tests.unit.controller.features.advisories.feeds.sample_advisories import feed_summary, fir_advisory, pypi_archive
 from tools.lab.waiting import until
 
 GO = fir_advisory("G", 2, "Go")

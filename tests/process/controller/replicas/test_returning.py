@@ -18,8 +18,8 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2
 from tests.process.controller.replicas.replicated import SBOM, Replicas, read_stream, upload_payload
-from tests.unit.controller.enrolling import DOMAIN
-from tests.unit.controller.features.rotation.rotating import INTERVALS
+from tests.unit.controller.enrollment_harness import DOMAIN
+from tests.unit.controller.features.rotation.rotation_tree import INTERVALS
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.stubs import Stub

@@ -18,7 +18,7 @@ from controller.replica.replica import Replica
 from souverix.payloads.files import PayloadChunks
 from souverix.v1 import audit_pb2
 from tests.process.controller.replicas.replicated import Replicas
-from tests.unit.controller.enrolling import DOMAIN
+from tests.unit.controller.enrollment_harness import DOMAIN
 from tools.lab.waiting import until
 
 ENTRY_BYTES = 2000

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.processes.starter import ProcessStarter
 from tests.support.small_disk import MIB, SmallDisk, can_mount
-from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 
 # The component of these tests is "started" by writing down which release and configuration it reads then.
 RESTART = 'cat "$DIRECTORY/current/program" "$DIRECTORY/config.json" > "$DIRECTORY/running"'

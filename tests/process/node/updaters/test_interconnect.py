@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.builders.stir import Credentials
-from tests.unit.node.updaters.calling import Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import Target, Updater, write_config
 
 PROGRAM = Path(__file__).parents[4] / "deploy/examples/interconnect/interconnect"
 

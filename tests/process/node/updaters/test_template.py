@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.node.updaters.calling import NOT_NOW, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import NOT_NOW, UPDATERS, Target, Updater, write_config
 
 
 def release(path: Path, version: str) -> Target:

@@ -29,7 +29,7 @@ from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
 from souverix.trust.secret_values import PREFIX, compute_secret_id, encrypt_secret
 from tests.process.secret_search import files_leaking
-from tests.unit.node.made_up import NODE, config_only_spec, open_database
+from tests.unit.node.agent_fixtures import NODE, config_only_spec, open_database
 from tests.unit.node.updates.soaking_node import SOAK_S
 from tests.unit.node.updates.templated_node import Host, config_json
 from tools.lab.swtpm import Swtpm

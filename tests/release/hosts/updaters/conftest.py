@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.small_disk import can_mount
-from tests.unit.node.updaters.calling import UPDATERS
+from tests.unit.node.updaters.updater_harness import UPDATERS
 
 
 @pytest.fixture(scope="module")

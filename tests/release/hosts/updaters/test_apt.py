@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes.machine import Machine
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tools.lab.waiting import wait_until
 
 CONTROL = """\

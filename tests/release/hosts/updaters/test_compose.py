@@ -23,8 +23,8 @@ from tests.conftest import find_program
 from tests.release.hosts.updaters.containers import SETTINGS, podman_machine
 from tests.support.processes.machine import Machine
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.node.updaters.calling import DONE, REFUSED, UPDATERS, Target, Updater
-from tests.unit.node.updaters.updating_process import Application
+from tests.unit.node.updaters.updater_harness import DONE, REFUSED, UPDATERS, Target, Updater
+from tests.unit.node.updaters.updater_service import Application
 from tests.unit.templates.sample_values import AWKWARD_STRINGS
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.machine import Machine
-from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater
+from tests.unit.node.updaters.updater_harness import DONE, NOT_NOW, REFUSED, Target, Updater
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -19,7 +19,7 @@ from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, she
 from tests.support.builders.images import DOCKER_TYPES, OCI_TYPES, Blobs
 from tests.support.processes.machine import Machine
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes.machine import Machine
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
+from tests.unit.node.updaters.updater_harness import NOT_NOW, REFUSED, Target, Updater
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.machine import Machine
-from tests.unit.node.updaters.calling import Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import Target, Updater, write_config
 from tools.lab.waiting import wait_until
 
 UNIT = """\

@@ -15,7 +15,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 class TlsCallContext:

@@ -20,7 +20,7 @@ from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 REGION, ZONE, OTHER = "region-a", "edge-a1", "region-b"
 

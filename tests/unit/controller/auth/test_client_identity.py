@@ -20,7 +20,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import authority_pb2
 from tests.support.builders.certificates import CertificateTree, create_child_ca
-from tests.support.fakes.federation_fixture import child_controller
+from tests.support.fakes.memory_controller import child_controller
 from tests.unit.controller.auth.secured_calls import Region, TlsCallContext, issue_leaf
 
 

@@ -16,7 +16,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import sign_notice
 from tests.support.builders.certificates import create_child_ca
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 NOW = datetime.now(UTC)
 GLOBAL = create_child_ca(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)

@@ -33,7 +33,7 @@ from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import MemoryController, child_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller
 from tests.unit.controller.auth.secured_calls import Region, TlsCallContext, issue_leaf
 
 ZONE = "edge-zone-a1"

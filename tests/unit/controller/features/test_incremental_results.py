@@ -39,7 +39,7 @@ from souverix.v1.authority_pb2 import AuthorityRecord
 from souverix.v1.lifecycle_pb2 import LifecycleState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import ROLLOUT_STATE_RUNNING
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 ZONES = ("a", "b")
 ACTIONS = ("declare", "policy", "start", "complete", "disconnect", "transfer", "take over", "zone write", "forge")

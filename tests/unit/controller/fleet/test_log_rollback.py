@@ -12,7 +12,7 @@ from controller.features.attention.state_check import CheckContext
 from controller.fleet import log_rollback
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.writes.proposal import Proposal
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 HOUR_MS = 3_600_000
 

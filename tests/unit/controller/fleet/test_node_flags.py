@@ -13,7 +13,7 @@ from federation.state.table import Aspects, ColdSubjects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 
 class CountingStore(ColdSubjects):

@@ -8,7 +8,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import AuditItem
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
-from tests.support.fakes.federation_fixture import root_controller
+from tests.support.fakes.memory_controller import root_controller
 
 
 def stream_of(number: int) -> StreamId:

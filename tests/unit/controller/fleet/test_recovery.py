@@ -10,7 +10,7 @@ from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.identifiers import Dot, Key, Origin
 from souverix.internal.v1.facts_pb2 import CatchUpTarget
 from souverix.v1.secret_pb2 import SecretKey
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 def reconcile(at: MemoryController) -> None:

@@ -14,7 +14,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

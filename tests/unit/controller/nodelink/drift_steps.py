@@ -9,7 +9,7 @@ from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 
 CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT

@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 from federation.events.codec import ASPECTS
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.node.made_up import NODE
+from tests.unit.node.agent_fixtures import NODE
 from tools.lab.waiting import until
 
 

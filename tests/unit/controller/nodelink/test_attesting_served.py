@@ -18,7 +18,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.packages import DebianPackage, Packages
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
@@ -36,7 +36,7 @@ from tests.unit.controller.nodelink.attestation_steps import (
     signed_statement,
 )
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.node.made_up import NODE, running_agent
+from tests.unit.node.agent_fixtures import NODE, running_agent
 from tools.lab.waiting import until
 
 UNKNOWN = supply_chain_pb2.INTEGRITY_STATE_UNKNOWN

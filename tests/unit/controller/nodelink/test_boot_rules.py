@@ -16,7 +16,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.tpm.boot_log import replay
 from souverix.v1.artifact_pb2 import ArtifactSpec
 from souverix.v1.attestation_pb2 import BOOT_LOG_STATE_MISSING, MeasuredBoot
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import build_verified_artifact
 from tests.unit.controller.nodelink.drift_steps import write_records

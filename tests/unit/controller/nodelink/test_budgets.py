@@ -20,7 +20,7 @@ from souverix.agent.v1.nodelink_pb2 import Report
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 from tests.support.builders.components import app_state, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory, recorded_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written

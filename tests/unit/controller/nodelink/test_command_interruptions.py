@@ -11,7 +11,7 @@ from controller.eventlog.errors import LogUnavailable
 from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import (

@@ -14,7 +14,7 @@ from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import PENDING, issue_command
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

@@ -17,7 +17,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.drift_steps import CORRECT, declare_version, set_drift_correction, write_records

@@ -10,7 +10,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.chain import Signer
 from souverix.agent.v1.nodelink_pb2 import LINK_END_BUSY, Fence
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

@@ -14,7 +14,7 @@ from federation.events.aspects import GENESIS
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, sign_test_genesis
+from tests.support.fakes.memory_controller import ROOT, MemoryController, sign_test_genesis
 
 HELLO = nodelink_pb2.AgentHello(node="n1")
 

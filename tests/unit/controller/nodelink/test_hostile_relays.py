@@ -24,12 +24,12 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, duration, issue_command, wait_for_delivery
 from tests.unit.controller.nodelink.real_agents import fact, transfer_leadership
-from tests.unit.node.made_up import NODE, command_frame, running_agent
+from tests.unit.node.agent_fixtures import NODE, command_frame, running_agent
 from tests.unit.node.scripted_controller import fence
 from tools.lab.waiting import until
 

@@ -18,7 +18,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER, ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

@@ -12,7 +12,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extend_register
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
     CHANGED,

@@ -25,7 +25,7 @@ from tests.unit.controller.nodelink.command_steps import (
 )
 from tests.unit.controller.nodelink.drift_steps import declare_version, set_drift_correction
 from tests.unit.controller.nodelink.real_agents import fact, transfer_leadership
-from tests.unit.node.made_up import NODE, running_agent
+from tests.unit.node.agent_fixtures import NODE, running_agent
 from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE

@@ -11,7 +11,7 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import replay_end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.support.builders.components import app_state
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import agent_signing_key
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.deposit_steps import behind as behind

@@ -12,7 +12,7 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.support.builders.components import app_state
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import link_state, recorded_of
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, build_report

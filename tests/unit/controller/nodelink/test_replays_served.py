@@ -10,7 +10,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent

@@ -23,12 +23,12 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.support.builders.components import app_state
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.replica.following import ManualFollower
+from tests.unit.controller.replica.manual_follower import ManualFollower
 from tools.lab.waiting import until
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR

@@ -17,7 +17,7 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import observation_pb2
 from tests.support.builders.components import app_state
 from tests.support.examples import seeds
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import issue_command, success_result

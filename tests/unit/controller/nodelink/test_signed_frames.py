@@ -15,7 +15,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.support.builders.certificates import CertificateTree
 from tests.support.builders.components import app_state, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import ControllerDirectory, agent_signing_key
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay

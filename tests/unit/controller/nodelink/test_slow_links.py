@@ -31,13 +31,13 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import command_pb2, connectivity_pb2
 from tests.support.builders.components import app_state
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.support.fakes.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
 from tests.unit.controller.agent_controllers import ControllerDirectory, link_state
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import SUCCEEDED, duration, issue_command, list_deliveries
-from tests.unit.node.made_up import agent_settings, state_report
+from tests.unit.node.agent_fixtures import agent_settings, state_report
 
 THIN, FAR, FAST = (4_000, 0.6), (32_000, 5.0), (10_000_000, 0.001)
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE

@@ -14,7 +14,7 @@ from souverix.node.link.replay import CHUNK_BYTES, Replay
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
-from tests.unit.node.made_up import NODE, state_report
+from tests.unit.node.agent_fixtures import NODE, state_report
 
 REPORTS = 6
 

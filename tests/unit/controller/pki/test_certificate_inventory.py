@@ -24,7 +24,7 @@ from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import root_controller
+from tests.support.fakes.memory_controller import root_controller
 from tests.unit.controller.single_controllers import serve_root
 
 DOMAIN = "edge-zone-a1"

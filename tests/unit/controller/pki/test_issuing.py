@@ -20,7 +20,7 @@ from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, writ
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
 from tests.support.builders.certificates import CertificateTree, create_child_ca
-from tests.support.fakes.federation_fixture import child_controller, root_controller
+from tests.support.fakes.memory_controller import child_controller, root_controller
 
 REGION = "region-a"
 PASSPHRASE = b"a long passphrase"

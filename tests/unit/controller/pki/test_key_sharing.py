@@ -18,7 +18,7 @@ from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD_NAME
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import signing_key_pb2
-from tests.support.fakes.federation_fixture import ROOT, sign_planned_genesis
+from tests.support.fakes.memory_controller import ROOT, sign_planned_genesis
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until

@@ -10,7 +10,7 @@ from controller.pki.key_store import NEXT_SIGNING_KEY, KeyStore
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
 from souverix.trust.errors import KeyUnreadable
-from tests.support.fakes.federation_fixture import child_controller, root_controller
+from tests.support.fakes.memory_controller import child_controller, root_controller
 
 
 def test_the_next_key_signs_only_after_its_grant_even_across_restarts(tmp_path: Path) -> None:

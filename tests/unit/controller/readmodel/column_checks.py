@@ -15,7 +15,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary, summarize_node
 from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.controller.readmodel.fleets import DOMAINS
 
 

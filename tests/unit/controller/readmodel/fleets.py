@@ -35,7 +35,7 @@ from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 DOMAINS = (ROOT, "region-a", "edge-a1", "edge-a2")
 VERSIONS = ("", "1.4.6", "1.4.7", "v1.5.0", "1.5.0-rc.1", "souverix-rempart-1.4.7", "main")

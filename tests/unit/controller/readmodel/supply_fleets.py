@@ -11,7 +11,7 @@ from federation.events.aspects import ACTUAL_STATE, ARTIFACT, ARTIFACT_VERDICT, 
 from federation.events.identifiers import Aspect
 from souverix.v1 import artifact_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.readmodel.fleets import DIGESTS, DOMAINS, VERSIONS, RandomFleet
 
 

@@ -12,7 +12,7 @@ from controller.scheduling.time_slices import BacklogSlicer, TimeSlicer
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tools.lab.waiting import until

@@ -15,7 +15,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import DOMAINS, controller_with_domains
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy

@@ -18,7 +18,7 @@ from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents
 from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet

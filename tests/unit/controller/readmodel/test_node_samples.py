@@ -26,7 +26,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, controller_with_domains
 

@@ -37,12 +37,12 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
 from tests.support.examples import examples
-from tests.support.fakes import federation_store
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes import memory_store
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import check_totals, column_contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
-from tests.unit.controller.readmodel.store.opened import snapshot_source
+from tests.unit.controller.readmodel.store.stored_state import snapshot_source
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 
 
@@ -201,9 +201,7 @@ async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> 
         await running.end()
         running = starting
     running.settle()
-    assert federation_store.state_contents(running.state) == federation_store.state_contents(
-        fleet.controller.replayed()
-    )
+    assert memory_store.state_contents(running.state) == memory_store.state_contents(fleet.controller.replayed())
     await running.end()
     expected_columns = made_anew(fleet.controller).columns
     assert column_contents(running.live.columns) == column_contents(expected_columns)

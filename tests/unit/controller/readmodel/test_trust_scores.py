@@ -20,7 +20,7 @@ from souverix.formatting import enum_field_name
 from souverix.trust.certificates import compute_certificate_key_hash, to_der
 from souverix.v1 import node_pb2, observation_pb2, revocation_pb2, supply_chain_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import child_controller
+from tests.support.fakes.memory_controller import child_controller
 from tests.unit.controller.auth.secured_calls import Region
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import PartitionedFreshness

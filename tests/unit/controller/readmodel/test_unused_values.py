@@ -21,7 +21,7 @@ from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from controller.readmodel.subset import build_subset
 from souverix.v1 import rollout_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 NODE_COUNT = 8
 ROWS = np.arange(NODE_COUNT)

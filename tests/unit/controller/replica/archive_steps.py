@@ -11,7 +11,7 @@ from controller.replica.retention import ArchivePruner
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
-from tests.unit.controller.replica.compacting import CompactingReplica
+from tests.unit.controller.replica.compacting_replica import CompactingReplica
 
 DAY_MS = 86_400_000
 NODES = 5

@@ -15,7 +15,7 @@ from controller.replica import compaction
 from controller.scheduling.time_slices import TimeSlicer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from tests.unit.controller.replica.compacting import (
+from tests.unit.controller.replica.compacting_replica import (
     BUDGET_BYTES,
     SEGMENT_BYTES,
     CompactingReplica,

@@ -8,7 +8,7 @@ import pytest
 
 from controller.replica import content_feed
 from controller.replica.content_feed import ContentFeed, Item
-from tests.unit.controller.replica.following import ManualFollower
+from tests.unit.controller.replica.manual_follower import ManualFollower
 
 
 @pytest.fixture(autouse=True)

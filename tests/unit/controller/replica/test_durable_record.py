@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable
 from controller.replica.durable_record import DurableRecord
-from tests.unit.controller.replica.compacting import CompactingReplica, leader
+from tests.unit.controller.replica.compacting_replica import CompactingReplica, leader
 
 __all__ = ["leader"]
 

@@ -8,7 +8,7 @@ from controller.readmodel.changes import Changes
 from controller.replica.read_your_writes import WriteArrivalWaiter
 from federation.state.state import FederationState
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 from tools.lab.waiting import DEADLINE_S
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"

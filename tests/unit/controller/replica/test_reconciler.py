@@ -17,7 +17,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until

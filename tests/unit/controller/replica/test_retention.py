@@ -33,7 +33,7 @@ from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2,
 from tests.support.clock import Clock
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.replica.archive_steps import DAY_MS, archive_pruner, few_at_once, fill_archive, write_reports
-from tests.unit.controller.replica.compacting import SEGMENT_BYTES, CompactingReplica, leader, small_segments
+from tests.unit.controller.replica.compacting_replica import SEGMENT_BYTES, CompactingReplica, leader, small_segments
 from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["few_at_once", "leader", "small_segments"]

@@ -32,7 +32,7 @@ from federation.errors import AuthorityError, DomainOutOfScope, EtagMismatch, In
 from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
-from tests.support.fakes.federation_fixture import MemoryController, root_controller
+from tests.support.fakes.memory_controller import MemoryController, root_controller
 from tests.unit.controller.gated_log import CommitStored, GatedLog
 
 METHOD = "/souverix.v1.PolicyService/UpdatePolicy"

@@ -24,7 +24,7 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.unit.controller.features.rollouts.two_people import assigned_version
+from tests.unit.controller.features.rollouts.rbac_steps import assigned_version
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 

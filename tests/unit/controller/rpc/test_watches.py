@@ -19,7 +19,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.v1 import node_pb2
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 from tests.unit.federation.sealed_tree import CompromisedTree, held_by_old_key
 
 REQUEST = node_pb2.WatchNodesRequest()

@@ -42,8 +42,8 @@ from souverix.v1 import (
     policy_pb2,
 )
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.rpc.cut_off_zone import (
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.rpc.partitioned_zone import (
     ADMIN,
     EXISTS,
     FLEET_ADMIN,

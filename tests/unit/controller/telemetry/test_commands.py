@@ -12,7 +12,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.telemetry.context import new_trace
 from souverix.telemetry.port import NOOP_TELEMETRY
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 TARGET = DeliveryTarget("global", "c1", "n1")

@@ -9,7 +9,7 @@ from controller.eventlog.encoding import CHECKSUM_BYTES
 from controller.eventlog.port import EMPTY_HASH, Head
 from federation.events.codec import ASPECTS
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 from tools.benchmarks import zone_log
 from tools.benchmarks.workload import MIX, facts, values
 

@@ -20,7 +20,7 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.support.builders.certificates import CertificateTree
 from tests.support.clock import Clock
-from tests.support.fakes.federation_fixture import root_controller
+from tests.support.fakes.memory_controller import root_controller
 from tools.lab.channels import served_certificate
 
 

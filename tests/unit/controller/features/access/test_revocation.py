@@ -31,7 +31,7 @@ from souverix.v1 import (
     revocation_pb2,
 )
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, serve_root, serve_zone
 from tools.lab.waiting import DEADLINE_S, until

@@ -10,7 +10,7 @@ from controller.fleet.state_view import timestamp
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 

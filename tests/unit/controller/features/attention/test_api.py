@@ -30,7 +30,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, audit_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.features.attention.attention_steps import (
     DISCONNECTED,
     LIVE,

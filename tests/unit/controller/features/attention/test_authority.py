@@ -20,7 +20,7 @@ from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import write_deletion_conflicts
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE = "edge-a1"

@@ -15,7 +15,7 @@ from controller.fleet.state_view import timestamp
 from federation.events.aspects import DELIVERY
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 HOUR_MS = 3_600_000
 

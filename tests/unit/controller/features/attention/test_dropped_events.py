@@ -12,7 +12,7 @@ from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import DROPPED_EVENTS
 from souverix.internal.v1.facts_pb2 import DroppedEvents
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 
 class Reports:

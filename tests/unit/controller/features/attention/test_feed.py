@@ -56,7 +56,7 @@ from souverix.v1 import (
     reconnect_pb2,
 )
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until

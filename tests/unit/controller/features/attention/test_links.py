@@ -31,7 +31,7 @@ from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE, REGION = "edge-a1", "region-a"

@@ -63,7 +63,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import attestation_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2, reconnect_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, START_MS, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, root_controller
 
 NODE = "nodes/n1"
 HOUR_MS = 3_600_000

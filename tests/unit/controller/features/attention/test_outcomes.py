@@ -8,7 +8,7 @@ from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import DELIVERY
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, root_controller
 
 NOW_MS = START_MS + 1000
 END_MS = NOW_MS + int(AttentionLimits().outcome_shown_for_s * 1000)

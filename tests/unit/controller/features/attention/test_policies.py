@@ -11,7 +11,7 @@ from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_promotion
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop_rollout, tree_with_node
 
 

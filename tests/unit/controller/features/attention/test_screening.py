@@ -31,7 +31,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import running_app
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import put_policy
 from tests.unit.controller.readmodel.column_checks import Follower
 from tests.unit.controller.readmodel.fleets import controller_with_domains

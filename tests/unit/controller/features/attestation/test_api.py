@@ -31,7 +31,7 @@ from souverix.v1 import (
     reconnect_pb2,
     supply_chain_pb2,
 )
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.fleet.attestation.attestations import KEY, build_expectation, build_statement, register_value
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, serve_root

@@ -31,7 +31,7 @@ from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2
 from tests.support.builders.advisories import read_case
 from tests.support.builders.components import app
-from tests.unit.controller.enrolling import create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import create_enrollment_files, serve_enrollment
 from tests.unit.controller.features.advisories.vex.signing import exemption_spec, signed_vex
 from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor
 from tests.unit.controller.features.moves.moving_zone import MOVE, move_zone, wait_until_in_sync

@@ -19,7 +19,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from souverix.formats.backup.keys import new_key
 from souverix.payloads.files import PayloadStore
 from tests.support.clock import Clock
-from tests.unit.controller.replica.compacting import CompactingReplica, leader
+from tests.unit.controller.replica.compacting_replica import CompactingReplica, leader
 from tools.lab.waiting import until
 
 __all__ = ["leader"]

@@ -13,7 +13,7 @@ from controller.fleet.state_view import timestamp
 from controller.rpc.history import HistoryReader
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, serve_root, write_report
 

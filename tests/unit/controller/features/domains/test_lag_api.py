@@ -12,7 +12,7 @@ import pytest
 from controller.features.domains.lag_history import Lag, LagHistory
 from federation.writes.domains import full_autonomy
 from souverix.v1 import domain_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, serve_zone
 

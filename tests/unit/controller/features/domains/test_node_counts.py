@@ -17,7 +17,7 @@ from controller.features.domains.point_history import PointHistory
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until

@@ -17,7 +17,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import LINK_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root, write_report
 

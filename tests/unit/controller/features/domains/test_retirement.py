@@ -42,11 +42,11 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.support.builders.components import app
-from tests.unit.controller.features.metrics.gauged import record_gauges
+from tests.unit.controller.features.metrics.recorded_gauges import record_gauges
 from tests.unit.controller.harness import PRINCIPAL, Controller, as_caller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tests.unit.controller.neighbours import METHODS
-from tests.unit.controller.rpc.cut_off_zone import ADMIN, FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.rpc.partitioned_zone import ADMIN, FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 

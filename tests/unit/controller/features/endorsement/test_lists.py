@@ -27,7 +27,7 @@ from souverix.v1 import endorsement_pb2, enrollment_pb2, supply_chain_pb2, tpm_p
 from souverix.v1.node_pb2 import NodeSpec
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.moves.moving_zone import call_rpc, move_zone, rpc_error_text, wait_until_in_sync
-from tests.unit.controller.features.rotation import rotating
+from tests.unit.controller.features.rotation import rotation_tree
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.single_controllers import serve_root
@@ -219,12 +219,12 @@ async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None
 
 
 async def test_join_command_points_to_the_zone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with rotating.run_rotation_tree(tmp_path, monkeypatch) as tree:
+    async with rotation_tree.run_rotation_tree(tmp_path, monkeypatch) as tree:
         request = enrollment_pb2.CreateJoinTokenRequest(
-            domain=rotating.ZONE, spec={"kind": "ENROLLMENT_KIND_NODE"}, validate_only=True
+            domain=rotation_tree.ZONE, spec={"kind": "ENROLLMENT_KIND_NODE"}, validate_only=True
         )
-        reply = await asyncio.to_thread(tree.operator.call, request, rotating.ROOT)
-        address = tree.federation.enrollment_address(rotating.ZONE)
-        digest = hashlib.sha256(to_der(tree.credentials(rotating.ZONE).roots[0])).hexdigest()
+        reply = await asyncio.to_thread(tree.operator.call, request, rotation_tree.ROOT)
+        address = tree.federation.enrollment_address(rotation_tree.ZONE)
+        digest = hashlib.sha256(to_der(tree.credentials(rotation_tree.ZONE).roots[0])).hexdigest()
         assert reply.tpm_join_command.endswith(f"--enrollment {address} --root-fingerprint {digest}")
         assert not reply.secret

@@ -29,7 +29,7 @@ from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import (
+from tests.unit.controller.enrollment_harness import (
     DOMAIN,
     RELAY,
     EnrollmentHarness,

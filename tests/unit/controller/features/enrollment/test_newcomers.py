@@ -34,7 +34,13 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.v1 import access_pb2, authority_pb2, domain_pb2, enrollment_pb2, options_pb2
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import DOMAIN, NODE, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import (
+    DOMAIN,
+    NODE,
+    EnrollmentHarness,
+    create_enrollment_files,
+    serve_enrollment,
+)
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub

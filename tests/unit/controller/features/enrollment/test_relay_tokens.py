@@ -14,7 +14,7 @@ from souverix.node.main import main
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.unit.controller.enrolling import RELAY, create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import RELAY, create_enrollment_files, serve_enrollment
 
 SAMPLE = Path(__file__).parents[5] / "deploy/debian/conf/relay.toml"
 

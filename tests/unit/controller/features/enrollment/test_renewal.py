@@ -33,7 +33,12 @@ from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
 from tests.support.builders.certificates import create_child_ca
 from tests.support.clock import Clock
-from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import (
+    DOMAIN,
+    EnrollmentHarness,
+    create_enrollment_files,
+    serve_enrollment,
+)
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.channels import open_channel, served_certificate
 from tools.lab.stubs import Stub

@@ -15,7 +15,12 @@ from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, sign_with_tls_key
 from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
-from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, create_enrollment_files, serve_enrollment
+from tests.unit.controller.enrollment_harness import (
+    DOMAIN,
+    EnrollmentHarness,
+    create_enrollment_files,
+    serve_enrollment,
+)
 from tests.unit.controller.single_controllers import expect_rpc_error
 
 

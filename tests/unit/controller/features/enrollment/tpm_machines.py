@@ -33,7 +33,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
 from souverix.trust.renewal import sign, tpm_claim_digest, tpm_claim_message
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2
-from tests.unit.controller.enrolling import DOMAIN, EnrollmentHarness, serve_enrollment
+from tests.unit.controller.enrollment_harness import DOMAIN, EnrollmentHarness, serve_enrollment
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_challenge
 from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation

@@ -7,7 +7,7 @@ from typing import Any
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 
 SIGNALING = graph_pb2.EDGE_TYPE_SIGNALING

@@ -17,7 +17,7 @@ from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, child_controller
+from tests.support.fakes.memory_controller import ROOT, child_controller
 from tests.unit.controller.features.graph.graph_steps import (
     CLUSTER,
     MEDIA,

@@ -13,7 +13,7 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE

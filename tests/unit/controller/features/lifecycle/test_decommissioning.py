@@ -20,7 +20,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.support.builders.certificates import CertificateTree
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import draft_node, draft_transition, lifecycle_stage, submit
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root

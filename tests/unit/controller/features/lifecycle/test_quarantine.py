@@ -18,7 +18,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, 
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import (
     draft_connected_node,
     draft_report,

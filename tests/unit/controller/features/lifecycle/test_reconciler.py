@@ -19,7 +19,7 @@ from controller.fleet.lifecycle.stages import LifecycleStage, LifecycleTrigger, 
 from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import (
     draft_connected_node,
     draft_link_state,

@@ -10,7 +10,7 @@ import pytest
 from controller.fleet.attention.signals import CertificateSignal
 from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
-from tests.unit.controller.features.metrics.gauged import record_gauges
+from tests.unit.controller.features.metrics.recorded_gauges import record_gauges
 from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, report_update_success, start_rollout
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until

@@ -16,7 +16,7 @@ from federation.writes.placement import find_late_writes
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import NodeSpec
 from tests.simulation.attention import confirm_membership
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.federation.moving_site import NODE, MovingSite
 
 SPEC = NodeSpec(display_name="late")

@@ -11,7 +11,7 @@ from federation.writes.domains import full_autonomy
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import replicate_log, serve_root, serve_zone
 

@@ -14,7 +14,7 @@ from federation.writes.placement import move_node
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import replicate_log, serve_root
 from tools.lab.waiting import DEADLINE_S

@@ -15,7 +15,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from controller.features.lifecycle.maintenance import MaintenanceExpiry
 from controller.rpc.host import Host
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import FEATURES, expect_rpc_error, serve_root
 from tools.lab.waiting import DEADLINE_S

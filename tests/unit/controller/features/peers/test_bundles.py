@@ -17,8 +17,8 @@ from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.enrolling import DOMAIN, create_enrollment_files, serve_enrollment
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.enrollment_harness import DOMAIN, create_enrollment_files, serve_enrollment
 from tests.unit.controller.features.peers.bundle_results import result_of
 from tests.unit.controller.gated_log import GatedLog
 from tests.unit.controller.harness import Controller

@@ -20,8 +20,8 @@ from federation.state.state import FederationState
 from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_controller import child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until

@@ -38,9 +38,9 @@ from federation.events.aspects import (
 from federation.events.identifiers import Aspect, Key
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.rollouts.two_people import write_unchecked
-from tests.unit.controller.rpc.cut_off_zone import (
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.features.rollouts.rbac_steps import write_unchecked
+from tests.unit.controller.rpc.partitioned_zone import (
     ADMIN,
     EXISTS,
     FLEET_ADMIN,

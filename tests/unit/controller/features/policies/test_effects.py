@@ -18,7 +18,7 @@ from federation.events.identifiers import Key
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import policy_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     OLGA,

@@ -15,7 +15,7 @@ from souverix.cli.commands.fleet.policy_plan import format_plan
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import APP, app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import draft_node, submit
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
 from tests.unit.controller.harness import Controller

@@ -20,8 +20,8 @@ from federation.events.identifiers import Key
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.rpc.cut_off_zone import ADMIN, OPERATOR, ZONE, PartitionedZone, run_partitioned_zone
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.rpc.partitioned_zone import ADMIN, OPERATOR, ZONE, PartitionedZone, run_partitioned_zone
 
 NODE = "nodes/n1"
 BUILT_IN_LABELS = {"souverix/node.id": "n1", "souverix/node.domain": ZONE}

@@ -14,7 +14,7 @@ from controller.rpc.rules.change import ProposalSnapshot
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.moves.moving_zone import call_rpc, rpc_error_text
 from tests.unit.controller.features.rollouts.rollout_steps import OK, add_nodes
 from tests.unit.controller.harness import Controller

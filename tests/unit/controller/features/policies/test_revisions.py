@@ -17,7 +17,7 @@ from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     NAME,

@@ -15,7 +15,7 @@ from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import app, declared_app, running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import draft_node, submit
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S, until

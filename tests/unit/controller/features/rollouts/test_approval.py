@@ -18,7 +18,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     BOB,
@@ -40,8 +40,8 @@ from tests.unit.controller.features.rollouts.two_people import (
     write_unchecked,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.cut_off_zone import ADMIN as ZONE_ADMIN
-from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.rpc.partitioned_zone import ADMIN as ZONE_ADMIN
+from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 

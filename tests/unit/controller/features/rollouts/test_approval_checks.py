@@ -15,7 +15,7 @@ from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     V2,
@@ -29,7 +29,7 @@ from tests.unit.controller.features.rollouts.two_people import (
     start_rollout,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import expect_rpc_error
 
 

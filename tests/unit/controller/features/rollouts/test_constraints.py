@@ -15,7 +15,7 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, node_pb2, rollout_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     NAME,

@@ -19,8 +19,8 @@ from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     JOB,
@@ -39,8 +39,8 @@ from tests.unit.controller.features.rollouts.two_people import (
     write_unchecked,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.rpc.cut_off_zone import ADMIN as ZONE_ADMIN
-from tests.unit.controller.rpc.cut_off_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
+from tests.unit.controller.rpc.partitioned_zone import ADMIN as ZONE_ADMIN
+from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 

@@ -17,7 +17,7 @@ from federation.events.aspects import COMMAND, DELIVERY, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import command_pb2, connectivity_pb2, domain_pb2, job_pb2, node_pb2, rollout_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     ABORTED,

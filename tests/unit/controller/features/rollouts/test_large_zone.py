@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from controller.fleet.assignment.states import StepPhase
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.lifecycle.node_steps import submit
 from tests.unit.controller.features.rollouts.rollout_steps import (
     add_nodes,

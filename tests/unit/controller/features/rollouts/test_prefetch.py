@@ -14,7 +14,7 @@ from controller.fleet.state_view import timestamp
 from controller.nodelink.session_states import SessionState
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, rollout_pb2, supply_chain_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
     RUNNING,

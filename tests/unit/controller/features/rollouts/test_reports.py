@@ -18,7 +18,7 @@ from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formatting import enum_field_name
 from souverix.v1 import attention_pb2, domain_pb2, job_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import (
     COMPLETED,
     JOB,

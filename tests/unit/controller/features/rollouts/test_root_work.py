@@ -18,7 +18,7 @@ from controller.readmodel.node_summary import SummaryDraft
 from federation.events import aspects
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.features.rollouts.rollout_steps import COMPLETED, NAME, get_rollout, start_rollout
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree

@@ -14,7 +14,7 @@ from controller.features.rollouts.run import NextRun, RolloutTreeView, mark_unre
 from controller.fleet.rollouts.runs import DomainRun
 from souverix.internal.v1.facts_pb2 import RolloutAccount, RolloutRun
 from souverix.v1.rollout_pb2 import RolloutStrategy
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 NO_NODES = LocalNodeSummary([Counts()])
 

@@ -13,7 +13,7 @@ import pytest
 from souverix.client.rollouts import count_wave_nodes
 from souverix.v1 import policy_pb2, rollout_pb2
 from tests.support.builders.components import app
-from tests.unit.controller.features.rollouts.two_people import (
+from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
     ALICE,
     add_node,

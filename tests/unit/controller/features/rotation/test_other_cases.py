@@ -20,7 +20,7 @@ from souverix.trust.keys import to_pem
 from souverix.v1 import lifecycle_pb2, node_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.rotation.rotating import REGION, ROOT, ZONE, RotationTree, run_rotation_tree
+from tests.unit.controller.features.rotation.rotation_tree import REGION, ROOT, ZONE, RotationTree, run_rotation_tree
 from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 

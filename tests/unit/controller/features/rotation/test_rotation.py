@@ -35,7 +35,7 @@ from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_UNKNOWN as UNKNOWN
 from souverix.v1.rotation_pb2 import AdvanceRotationRequest, StartRotationRequest
 from tests.support.clock import Clock
-from tests.unit.controller.features.rotation.rotating import (
+from tests.unit.controller.features.rotation.rotation_tree import (
     REGION,
     ROOT,
     WHO_AM_I,

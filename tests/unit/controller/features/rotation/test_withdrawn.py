@@ -31,7 +31,7 @@ from souverix.trust.succession import is_bundle_installed
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest
-from tests.unit.controller.features.rotation.rotating import (
+from tests.unit.controller.features.rotation.rotation_tree import (
     REGION,
     WHO_AM_I,
     ZONE,

@@ -28,6 +28,7 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.unit.controller.features.rollouts.rollout_steps import start_rollout
+from tests.unit.controller.features.supply.artifact_steps import NAME, VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     PAYLOAD,
@@ -38,7 +39,6 @@ from tests.unit.controller.features.supply.signers import (
     slsa_provenance,
     trusted_signer,
 )
-from tests.unit.controller.features.supply.supplied import NAME, VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone
 from tools.lab.waiting import DEADLINE_S

@@ -20,6 +20,17 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import Verification
 from federation.events.aspects import SUPPLY_POLICY
 from souverix.v1 import artifact_pb2, authority_pb2
+from tests.unit.controller.features.supply.artifact_steps import (
+    NAME,
+    UNVERIFIABLE,
+    VERIFIED,
+    create_artifact,
+    cyclonedx_sbom,
+    get_artifact,
+    upload_requests,
+    verify_controller,
+    wait_for_artifact,
+)
 from tests.unit.controller.features.supply.signers import (
     DAY_MS,
     DIGEST,
@@ -30,17 +41,6 @@ from tests.unit.controller.features.supply.signers import (
     signed_envelope,
     slsa_provenance,
     trusted_signer,
-)
-from tests.unit.controller.features.supply.supplied import (
-    NAME,
-    UNVERIFIABLE,
-    VERIFIED,
-    create_artifact,
-    cyclonedx_sbom,
-    get_artifact,
-    upload_requests,
-    verify_controller,
-    wait_for_artifact,
 )
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error, replicate_log, serve_zone

@@ -17,7 +17,7 @@ from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
-from tests.unit.controller.features.supply.supplied import cyclonedx_sbom
+from tests.unit.controller.features.supply.artifact_steps import cyclonedx_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
 from tests.unit.controller.rpc.neighbours import (

@@ -14,14 +14,14 @@ from controller.fleet.supply.installed import InstalledComponent, verify_compone
 from souverix.trust.evidence.envelopes import COSIGN_TYPE
 from souverix.v1 import artifact_pb2, payload_pb2, release_pb2, supply_chain_pb2
 from tests.support.builders.images import Blobs
-from tests.unit.controller.features.supply.signers import in_toto_statement, signed_envelope, trusted_signer
-from tests.unit.controller.features.supply.supplied import (
+from tests.unit.controller.features.supply.artifact_steps import (
     UNVERIFIABLE,
     VERIFIED,
     create_artifact,
     verify_controller,
     wait_for_artifact,
 )
+from tests.unit.controller.features.supply.signers import in_toto_statement, signed_envelope, trusted_signer
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN

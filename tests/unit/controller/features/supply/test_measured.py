@@ -17,8 +17,8 @@ from souverix.client.software import build_software_rows
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, drift_pb2, node_pb2, supply_chain_pb2
 from tests.unit.controller.features.rollouts.rollout_steps import V2, add_nodes, start_rollout, step_state
+from tests.unit.controller.features.supply.artifact_steps import create_artifact, verify_controller
 from tests.unit.controller.features.supply.signers import image_spec, signed_envelope, slsa_provenance, trusted_signer
-from tests.unit.controller.features.supply.supplied import create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 

@@ -8,8 +8,8 @@ import pytest
 from controller.fleet.supply.pin_successions import collect_pin_successions
 from souverix.v1 import artifact_pb2
 from tests.support.builders.signers import Signer, pins_text, succession
+from tests.unit.controller.features.supply.artifact_steps import VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.features.supply.signers import image_spec
-from tests.unit.controller.features.supply.supplied import VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 
 OWNER = Signer("owner")

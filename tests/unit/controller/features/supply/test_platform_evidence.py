@@ -18,6 +18,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.envelopes import COSIGN_TYPE, CYCLONEDX_TYPE, SPDX_TYPES
 from souverix.v1 import artifact_pb2, observation_pb2
 from souverix.v1.artifact_pb2 import REQUIREMENT_PROVENANCE, REQUIREMENT_SBOM, REQUIREMENT_SIGNATURE
+from tests.unit.controller.features.supply.artifact_steps import cyclonedx_sbom
 from tests.unit.controller.features.supply.signers import (
     DIGEST,
     NOW_MS,
@@ -29,7 +30,6 @@ from tests.unit.controller.features.supply.signers import (
     slsa_provenance,
     trusted_signer,
 )
-from tests.unit.controller.features.supply.supplied import cyclonedx_sbom
 
 BUILDER = CryptoSigner.generate_ed25519()
 USES = artifact_pb2.SignerUse.values()[1:]

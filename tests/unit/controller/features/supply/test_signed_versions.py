@@ -15,6 +15,12 @@ from souverix.trust.evidence.release_statements import ReleaseStatement, sign_en
 from souverix.v1 import artifact_pb2, node_pb2
 from tests.support.builders.components import app
 from tests.unit.cli.scripted import ctl
+from tests.unit.controller.features.supply.artifact_steps import (
+    UNVERIFIABLE,
+    VERIFIED,
+    create_artifact,
+    verify_controller,
+)
 from tests.unit.controller.features.supply.signers import (
     DIGEST,
     PAYLOAD,
@@ -22,7 +28,6 @@ from tests.unit.controller.features.supply.signers import (
     image_spec,
     in_toto_statement,
 )
-from tests.unit.controller.features.supply.supplied import UNVERIFIABLE, VERIFIED, create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 

@@ -31,7 +31,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 NODE, USER = "nodes/n1", "user:test"
 SOAK_MS = 60_000

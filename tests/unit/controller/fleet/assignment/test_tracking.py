@@ -15,7 +15,7 @@ from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_A
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import command_pb2, connectivity_pb2
 from souverix.v1.connectivity_pb2 import LinkState
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
     SOAK_MS,

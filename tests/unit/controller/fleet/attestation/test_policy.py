@@ -13,7 +13,7 @@ from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, r
 from controller.fleet.attestation.states import AttestationEvidence
 from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.controller.fleet.attestation.attestations import KEY, build_statement, register_value
 
 Spec = attestation_pb2.AttestationPolicySpec

@@ -17,7 +17,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import APP, app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 #: 2026-03-01, at midnight.
 SUNDAY_MS = 1_772_323_200_000

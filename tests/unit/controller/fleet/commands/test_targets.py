@@ -11,7 +11,7 @@ from federation.errors import DomainOutOfScope, InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 
 def create(controller: MemoryController, domain: str, *nodes: str, exists: bool = True) -> None:

@@ -10,7 +10,7 @@ from controller.fleet.commands.messages import build_command_view, delivery_to_m
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-from tests.support.fakes.federation_fixture import ROOT, START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 

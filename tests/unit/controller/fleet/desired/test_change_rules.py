@@ -19,7 +19,7 @@ from controller.fleet.desired.effective import effective_state
 from controller.fleet.state_view import timestamp
 from federation.events.codec import ASPECTS
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 LIVE = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
 MINUTE_MS = 60_000

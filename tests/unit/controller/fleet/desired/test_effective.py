@@ -7,7 +7,7 @@ from controller.fleet.revisions.edits import write_policy
 from federation.events.aspects import DESIRED_STATE, NODE_SPEC
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, declared_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 NODE = "nodes/n1"
 

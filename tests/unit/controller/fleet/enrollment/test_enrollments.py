@@ -24,7 +24,7 @@ from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 T0_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000

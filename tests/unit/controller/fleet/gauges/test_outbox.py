@@ -34,7 +34,7 @@ from federation.events.identifiers import Aspect, Key, Lane
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
-from tests.support.fakes.federation_fixture import START_MS, child_controller, root_controller
+from tests.support.fakes.memory_controller import START_MS, child_controller, root_controller
 
 ZONE, NODE = "zone", "nodes/n"
 HOUR_MS = 3_600_000

@@ -17,7 +17,7 @@ from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import app, declared_app
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 OWNER = "region"
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

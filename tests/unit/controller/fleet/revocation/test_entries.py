@@ -21,7 +21,7 @@ from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 ONE = "a" * 64
 NOBODY = "user:nobody"

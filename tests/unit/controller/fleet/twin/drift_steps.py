@@ -14,7 +14,7 @@ from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app, running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 ZONE = "edge-a1"
 NODE = "nodes/n1"

@@ -9,7 +9,7 @@ from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
 from souverix.v1 import drift_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import (
     NODE,
     drift_message,

@@ -14,7 +14,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.controller.fleet.twin.drift_steps import (
     DRIFTING,
     HIGH,

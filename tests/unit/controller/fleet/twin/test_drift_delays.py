@@ -10,7 +10,7 @@ from federation.events.aspects import DOMAIN_SPEC, NODE_ASSIGNMENT
 from souverix.formatting import enum_field_name
 from souverix.v1 import drift_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.fleet.twin.drift_steps import (
     ZONE,
     compute_drift,

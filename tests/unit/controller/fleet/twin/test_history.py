@@ -7,7 +7,7 @@ from federation.events.aspects import LIFECYCLE
 from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
-from tests.support.fakes.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 DAY_MS = 86_400_000
 

@@ -12,7 +12,7 @@ from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.twin.freshness import PROPAGATION_DELAY_S, Freshness, LiveView
 from controller.fleet.twin.hops import Hop, get_link_key, get_recorded_down_since_ms, hops_between
 from souverix.internal.v1 import facts_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 UP, DOWN = facts_pb2.PEER_LINK_STATE_UP, facts_pb2.PEER_LINK_STATE_DOWN
 MINUTE_MS = 60_000

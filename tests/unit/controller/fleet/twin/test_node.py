@@ -16,7 +16,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import START_MS, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 

@@ -6,7 +6,7 @@ import pytest
 
 from controller.fleet.twin.progress import find_last_write_ms
 from souverix.internal.v1 import event_pb2
-from tests.support.fakes.federation_fixture import child_controller, root_controller
+from tests.support.fakes.memory_controller import child_controller, root_controller
 
 
 def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None:

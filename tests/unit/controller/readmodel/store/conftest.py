@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import controller.readmodel.store.store as under_test
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState
 
 
 @pytest.fixture(autouse=True)

@@ -13,9 +13,9 @@ from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
 from federation.events.aspects import ACTUAL_STATE, POLICY
 from souverix.v1 import node_pb2, policy_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
+from tests.support.fakes.memory_controller import ROOT
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 
 
 async def store_version(path: Path, log: MemoryLog, version: str) -> None:

@@ -25,12 +25,12 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT, child_controller
-from tests.support.fakes.federation_store import state_contents
+from tests.support.fakes.memory_controller import ROOT, child_controller
+from tests.support.fakes.memory_store import state_contents
 from tests.unit.controller.harness import PRINCIPAL
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.readmodel import column_checks
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 ZONE = "zone"

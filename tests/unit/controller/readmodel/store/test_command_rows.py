@@ -27,9 +27,9 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import command_pb2
 from tests.support.clock import virtual_clock
 from tests.support.examples import examples
-from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
+from tests.support.fakes.memory_controller import ROOT
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 COMMANDS = ["commands/a", "commands/a-1", "commands/b", "commands/c"]

@@ -17,7 +17,7 @@ from controller.readmodel.store.inspection import read_stored_state
 from federation.events.codec import stream_from_message
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 PRUNED_RUN = event_pb2.Run(

@@ -9,9 +9,9 @@ from controller.features.conflicts.api import build_conflict_message
 from federation.events import aspects
 from federation.state.table import SubjectTable
 from souverix.internal.v1 import event_pb2, facts_pb2
-from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState
+from tests.support.fakes.memory_controller import ROOT
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState
 
 
 def test_index_of_a_run_record_is_linear_in_its_domains() -> None:

@@ -22,8 +22,8 @@ from federation.storage.checkpoint import CheckpointDelta
 from federation.storage.stored_writes import unpack_aspects
 from souverix.v1 import node_pb2
 from tests.support.builders.components import running_app
-from tests.support.fakes.federation_fixture import ROOT
-from tests.unit.controller.readmodel.store.opened import NONCE, MemoryLog
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.readmodel.store.stored_state import NONCE, MemoryLog
 
 NODES = st.sampled_from(["nodes/a", "nodes/b", "nodes/c"])
 

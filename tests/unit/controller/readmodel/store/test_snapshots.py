@@ -14,8 +14,8 @@ from controller.readmodel.store import snapshots
 from controller.readmodel.store.connections import PAGE_BYTES
 from controller.readmodel.store.snapshots import SnapshotError, SnapshotSource
 from controller.readmodel.store.store import Store
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import (
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import (
     NONCE,
     Fault,
     MemoryLog,

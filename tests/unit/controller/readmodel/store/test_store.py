@@ -17,9 +17,9 @@ from controller.readmodel.store.file import StoreBatch, StoreFile
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import (
+from tests.support.fakes.memory_controller import ROOT, MemoryController
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import (
     NONCE,
     MemoryLog,
     StoredState,

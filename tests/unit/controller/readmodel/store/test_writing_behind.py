@@ -12,9 +12,9 @@ from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STAT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
-from tests.support.fakes.federation_fixture import ROOT
-from tests.support.fakes.federation_store import state_contents
-from tests.unit.controller.readmodel.store.opened import MemoryLog, StoredState, create_store
+from tests.support.fakes.memory_controller import ROOT
+from tests.support.fakes.memory_store import state_contents
+from tests.unit.controller.readmodel.store.stored_state import MemoryLog, StoredState, create_store
 from tools.lab.waiting import until
 
 

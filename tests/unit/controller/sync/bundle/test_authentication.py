@@ -17,8 +17,8 @@ from souverix.formats.bundle.layout import encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.internal.v1.facts_pb2 import KeyEndorsement
 from souverix.trust.keys import Ed25519Verifier
-from tests.support.fakes.federation_fixture import MemoryController, child_controller, root_controller
-from tests.support.fakes.federation_store import MemoryStore
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore
 
 CONTROLLER, DOMAIN = "zone-control", "zone"
 

@@ -25,7 +25,7 @@ from federation.rules.root_succession import sign_succession
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tests.unit.formats.bundle_files import manifest_of, with_manifest

@@ -18,7 +18,7 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.support.builders.components import app
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 

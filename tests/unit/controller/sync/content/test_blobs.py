@@ -20,7 +20,7 @@ from souverix.v1 import child_limit_pb2, domain_pb2
 from tests.unit.controller.fleet_visits import write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree
-from tests.unit.controller.replica.following import ManualFollower
+from tests.unit.controller.replica.manual_follower import ManualFollower
 from tests.unit.controller.sync.blob_steps import (
     acknowledged_sequence,
     blob_store,

@@ -23,9 +23,9 @@ from souverix.v1 import controller_pb2
 from souverix.v1.artifact_pb2 import FindAffectedNodesRequest
 from souverix.v1.domain_pb2 import DomainSpec
 from tests.support.builders.feeds import import_feed
-from tests.unit.controller.features.advisories.feeds.invented import feed_summary, fir_advisory, pypi_archive
+from tests.unit.controller.features.advisories.feeds.sample_advisories import feed_summary, fir_advisory, pypi_archive
 from tests.unit.controller.features.peers.bundle_results import result_of
-from tests.unit.controller.features.supply.sboms import running
+from tests.unit.controller.features.supply.sboms import sbom_steps
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.sync.blob_steps import write_domain_description
@@ -49,10 +49,10 @@ async def has(place: Controller, **feeds: Any) -> None:
 
 async def run(zone: Controller, kind: str) -> None:
     """Adds a node that runs a package of a type, and waits until its SBOM is read."""
-    sbom = await running.upload_sbom(zone, running.complete_sbom(f"pkg:{kind}/fir@1"))
-    await running.declare_release(zone, zone.config.controller.domain, kind, sbom=sbom)
-    await running.add_node(zone, kind)
-    await running.report_components(zone, kind, running.web_state(kind))
+    sbom = await sbom_steps.upload_sbom(zone, sbom_steps.complete_sbom(f"pkg:{kind}/fir@1"))
+    await sbom_steps.declare_release(zone, zone.config.controller.domain, kind, sbom=sbom)
+    await sbom_steps.add_node(zone, kind)
+    await sbom_steps.report_components(zone, kind, sbom_steps.web_state(kind))
     await is_read(zone, kind)
 
 

@@ -14,9 +14,9 @@ from tests.support.builders.advisories import osv_affected, osv_record
 from tests.support.builders.feeds import build_zip, import_feed
 from tests.unit.cli.scripted import ctl
 from tests.unit.controller.features.advisories.feeds.feed_items import wait_for_feed_items
-from tests.unit.controller.features.advisories.feeds.invented import pypi_archive
-from tests.unit.controller.features.supply.sboms.running import complete_sbom
-from tests.unit.controller.features.supply.supplied import report_sbom
+from tests.unit.controller.features.advisories.feeds.sample_advisories import pypi_archive
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
+from tests.unit.controller.features.supply.sboms.sbom_steps import complete_sbom
 from tests.unit.controller.harness import Controller
 
 

@@ -24,7 +24,7 @@ from controller.features.advisories.feeds.packs import PackMergeResult, merge_pa
 from controller.features.advisories.feeds.states import compute_stamp
 from tests.support.builders.advisories import osv_record
 from tests.support.builders.feeds import build_tar_xz, build_zip
-from tests.unit.controller.features.advisories.feeds.invented import feed_summary, fir_advisory, pypi_archive
+from tests.unit.controller.features.advisories.feeds.sample_advisories import feed_summary, fir_advisory, pypi_archive
 
 NOW_MS = 1_800_000_000_000
 WITHDRAWAL = osv_record("P-0", modified="2024-01-09T00:00:00Z", withdrawn="2024-01-09T00:00:00Z")

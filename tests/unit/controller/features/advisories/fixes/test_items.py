@@ -22,7 +22,7 @@ from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, attention_pb2, node_pb2, observation_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.advisories import osv_affected, osv_record
-from tests.unit.controller.features.advisories.fixes.flawed import (
+from tests.unit.controller.features.advisories.fixes.vulnerable_releases import (
     FACTORY,
     create_exemption,
     declare_releases,
@@ -36,8 +36,13 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
 )
 from tests.unit.controller.features.advisories.queries import wait_for_items
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes
-from tests.unit.controller.features.supply.sboms.running import complete_sbom, report_components, upload_sbom, web_state
-from tests.unit.controller.features.supply.supplied import report_sbom, verify_controller
+from tests.unit.controller.features.supply.artifact_steps import report_sbom, verify_controller
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
+    complete_sbom,
+    report_components,
+    upload_sbom,
+    web_state,
+)
 from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 

@@ -19,7 +19,7 @@ from controller.sync.content import sboms
 from souverix.client.rollouts import describe_update, vulnerability_lines
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2, vex_pb2, vulnerability_pb2
 from tests.support.builders.advisories import osv_affected, osv_record
-from tests.unit.controller.features.advisories.fixes.flawed import (
+from tests.unit.controller.features.advisories.fixes.vulnerable_releases import (
     create_exemption,
     declare_releases,
     import_advisories,
@@ -30,7 +30,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     web_target,
 )
 from tests.unit.controller.features.rollouts.rollout_steps import add_nodes, write_link_state
-from tests.unit.controller.features.supply.sboms.running import complete_sbom, upload_sbom
+from tests.unit.controller.features.supply.sboms.sbom_steps import complete_sbom, upload_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice

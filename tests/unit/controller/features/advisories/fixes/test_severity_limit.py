@@ -11,7 +11,7 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
 from tests.support.builders.advisories import osv_affected, osv_record, read_case
 from tests.unit.cli.scripted import ctl
-from tests.unit.controller.features.advisories.fixes.flawed import (
+from tests.unit.controller.features.advisories.fixes.vulnerable_releases import (
     create_exemption,
     declare_releases,
     import_advisories,
@@ -19,7 +19,7 @@ from tests.unit.controller.features.advisories.fixes.flawed import (
     sbom_of,
     set_severity_limit,
 )
-from tests.unit.controller.features.supply.sboms.running import complete_sbom, declare_release, upload_sbom
+from tests.unit.controller.features.supply.sboms.sbom_steps import complete_sbom, declare_release, upload_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 

@@ -29,7 +29,8 @@ from tests.unit.controller.features.advisories.queries import (
     list_vulnerabilities,
     wait_for_complete_reply,
 )
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     FIXED,
     LOG4J,
     VULNERABLE,
@@ -40,7 +41,6 @@ from tests.unit.controller.features.supply.sboms.running import (
     upload_sbom,
     web_state,
 )
-from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, serve_sibling_domains

@@ -33,8 +33,8 @@ from tests.unit.controller.features.advisories.queries import (
     list_vulnerabilities,
     wait_for_items,
 )
-from tests.unit.controller.features.supply.sboms.running import complete_sbom
-from tests.unit.controller.features.supply.supplied import report_sbom
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
+from tests.unit.controller.features.supply.sboms.sbom_steps import complete_sbom
 from tests.unit.controller.harness import Controller
 
 DEBIAN_RECORDS = (

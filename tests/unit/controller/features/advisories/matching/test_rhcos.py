@@ -24,7 +24,7 @@ from tests.unit.controller.features.advisories.matching.exposures import (
     list_fixes,
 )
 from tests.unit.controller.features.advisories.queries import gaps_in, import_advisories, list_vulnerabilities
-from tests.unit.controller.features.supply.supplied import report_sbom
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.node.host_files import write_host_file
 

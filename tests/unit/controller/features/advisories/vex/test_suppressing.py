@@ -37,14 +37,14 @@ from tests.unit.controller.features.advisories.vex.signing import (
     signed_vex,
     vendor_signer,
 )
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.artifact_steps import create_artifact, verify_controller
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     add_node,
     report_components,
     start_disconnected,
     transfer_bundle,
     upload_sbom,
 )
-from tests.unit.controller.features.supply.supplied import create_artifact, verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, serve_sibling_domains, write_record

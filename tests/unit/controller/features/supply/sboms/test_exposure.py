@@ -16,7 +16,7 @@ from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1 import artifact_pb2, observation_pb2
-from tests.unit.controller.features.supply.supplied import report_sbom
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S

@@ -14,7 +14,7 @@ from federation.events.aspects import INVENTORY, NODE_SBOM
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from tests.support.examples import seeds
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     FIXED,
     HOST,
     LOG4J,

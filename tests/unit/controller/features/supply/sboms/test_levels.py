@@ -11,7 +11,7 @@ from souverix.internal.v1 import sync_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import controller_pb2, domain_pb2, payload_pb2
 from tests.unit.controller.features.peers.bundle_results import result_of
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     FIXED,
     VULNERABLE,
     add_node,

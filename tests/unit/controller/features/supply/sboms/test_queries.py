@@ -11,8 +11,8 @@ import grpc
 
 from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
+from tests.unit.controller.features.supply.artifact_steps import report_sbom
 from tests.unit.controller.features.supply.signers import NOW_MS
-from tests.unit.controller.features.supply.supplied import report_sbom
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S

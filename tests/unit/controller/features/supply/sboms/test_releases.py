@@ -17,7 +17,7 @@ from controller.readmodel.node_summary import NodeSummary
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     FIXED,
     HOST,
     LOG4J,

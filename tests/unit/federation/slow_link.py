@@ -9,7 +9,7 @@ from federation.sync.effects import Effect, Send
 from federation.sync.link.transport import PeerPath
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.unit.federation.session_wire import SessionEnd
 
 STEP_MS = 20

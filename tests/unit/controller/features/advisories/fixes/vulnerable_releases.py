@@ -14,7 +14,12 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, vex_pb2
 from tests.support.builders.advisories import osv_affected, osv_record
 from tests.support.builders.feeds import build_zip, import_feed
-from tests.unit.controller.features.supply.sboms.running import complete_sbom, declare_release, upload_sbom, web_state
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
+    complete_sbom,
+    declare_release,
+    upload_sbom,
+    web_state,
+)
 from tests.unit.controller.harness import Controller
 
 _KEY = ec.generate_private_key(ec.SECP256R1())

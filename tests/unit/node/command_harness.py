@@ -28,7 +28,7 @@ from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
 from souverix.payloads.download import download
 from souverix.v1 import node_pb2
-from tests.unit.node.made_up import NODE, ManualClock, open_database
+from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 

@@ -14,7 +14,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import payload_file_name
 from souverix.trust.canonical_json import canonical_object
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.node.updaters.calling import Target, Updater
+from tests.unit.node.updaters.updater_harness import Target, Updater
 
 
 class Application:

@@ -1,4 +1,4 @@
-"""Runs one of our modules in a process with a wrong wall clock: `python -m tests.process.bent_clock FILE MODULE
+"""Runs one of our modules in a process with a wrong wall clock: `python -m tests.process.skewed_clock FILE MODULE
 [ARGUMENT]...`.
 
 The file has the difference in seconds, and may change. The monotonic clock stays right, as when the date of a machine

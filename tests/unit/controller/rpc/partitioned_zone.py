@@ -13,7 +13,7 @@ from federation.events.aspects import EXISTENCE, POLICY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
-from tests.support.fakes.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until

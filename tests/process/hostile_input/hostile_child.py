@@ -17,7 +17,7 @@ from federation.sync.handshake import VERSIONS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
-from tests.support.fakes.federation_fixture import MemoryController
+from tests.support.fakes.memory_controller import MemoryController
 from tests.support.sync_frames import Unpacker
 from tools.lab.waiting import DEADLINE_S
 

@@ -17,7 +17,7 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
-from tests.support.fakes.federation_fixture import ROOT, MemoryController, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 
 NONCE = b"n" * 16
 
