@@ -50,7 +50,7 @@ def main() -> int:
         subprocess.run(["tar", "-x", "-C", baseline], input=archive, check=True)
         buf = subprocess.run(["buf", "breaking", "--against", baseline], cwd=ROOT, check=False)
         known = Path(baseline, "proto/souverix/internal/v1/event.proto").read_text()
-    early = sorted(each for each in DECIDING - ONLY_READ if f" {each} = " not in known)
+    early = sorted(name for name in DECIDING - ONLY_READ if f" {name} = " not in known)
     if early:
         print(
             f"{', '.join(early)}: the baseline does not know these facts, which decide about other events. Read "

@@ -113,8 +113,8 @@ def run(*command: str, cwd: Path | None = None, env: dict[str, str] | None = Non
     except subprocess.TimeoutExpired as error:
         raise SourceUnavailable(f"{command[0]} did not end in {COMMAND_LIMIT_S:.0f} s") from error
     if done.returncode != 0:
-        said = (done.stderr or done.stdout).strip().splitlines()
-        raise SourceUnavailable(f"{' '.join(command[:3])}: {said[-1] if said else 'failed'}")
+        lines = (done.stderr or done.stdout).strip().splitlines()
+        raise SourceUnavailable(f"{' '.join(command[:3])}: {lines[-1] if lines else 'failed'}")
     return done.stdout
 
 
@@ -130,8 +130,8 @@ def version_of(program: Path) -> str:
         env={**os.environ, "ETCDCTL_API": "3"},
         check=False,
     )
-    said = (done.stdout or done.stderr).strip().splitlines()
-    return next((line for line in said if re.search(r"\d\.\d", line)), "unknown version")
+    lines = (done.stdout or done.stderr).strip().splitlines()
+    return next((line for line in lines if re.search(r"\d\.\d", line)), "unknown version")
 
 
 def place(source: Path, name: str, directory: Path = BIN, *, link: bool = False) -> None:

@@ -64,9 +64,9 @@ class TrimmingContract:
         assert await log.hash_before(4) == start.hash
         assert await log.read(10, MAX_COMMIT_BYTES) == []
         for offset in (0, 3):
-            with pytest.raises(Trimmed) as refused:
+            with pytest.raises(Trimmed) as exc_info:
                 await log.read(offset, MAX_COMMIT_BYTES)
-            assert refused.value.start_offset == 4
+            assert exc_info.value.start_offset == 4
             with pytest.raises(Trimmed):
                 await log.hash_before(offset)
             with pytest.raises(Trimmed):

@@ -108,4 +108,4 @@ async def _run_updater_service(settings_file: Path, state_dir: Path, stop: async
         added = applications.Applications(service_settings, state_dir, state_dir, pins_file_path(settings_file))
         while not stop.is_set():
             added.refresh(components)
-            await wait_for_any(stop, timeout_s=min(each.step() for each in components.values()))
+            await wait_for_any(stop, timeout_s=min(component.step() for component in components.values()))

@@ -102,10 +102,10 @@ def assert_log_verifies(at: Controller) -> None:
 @contextmanager
 def raises_rpc_error(code: grpc.StatusCode, reason: str) -> Iterator[pytest.ExceptionInfo[Any]]:
     """Asserts that a call in the block fails with this status code and `ErrorInfo.reason`."""
-    with pytest.raises(grpc.RpcError) as caught:
-        yield caught
-    actual = caught.value.code(), error_reason(caught.value)
-    assert actual == (code, reason), f"{actual}: {caught.value.details()}"
+    with pytest.raises(grpc.RpcError) as exc_info:
+        yield exc_info
+    actual = exc_info.value.code(), error_reason(exc_info.value)
+    assert actual == (code, reason), f"{actual}: {exc_info.value.details()}"
 
 
 @contextmanager

@@ -195,4 +195,4 @@ class Sites:
 def format_window(start_min: int, end_min: int) -> str:
     """Returns a daily maintenance window that starts and ends the given numbers of minutes from now."""
     times = (time.gmtime(time.time() + 60 * offset_min) for offset_min in (start_min, end_min))
-    return "-".join(time.strftime("%H:%M", each) for each in times)
+    return "-".join(time.strftime("%H:%M", moment) for moment in times)

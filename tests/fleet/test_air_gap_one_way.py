@@ -38,7 +38,7 @@ def test_successive_releases_reach_a_node_that_the_parent_never_heard_of(sites: 
         contents = deliver(sites, island)
         sites.wait(60)
         assert hidden.version == version
-        assert [each for each, digest in digests.items() if digest in contents] == [version]
+        assert [name for name, digest in digests.items() if digest in contents] == [version]
 
     assert hidden.versions == ["2.0", "4.0", "5.0"]
     assert sites.fleet.root.node_ids() == ["n1"]

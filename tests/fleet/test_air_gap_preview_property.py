@@ -130,7 +130,7 @@ class History:
         preview = check_changes(self.island, self.root, files)
         self._sites.wait(SETTLE_S)
 
-        predicted = {node for each in preview.get("restarts", ()) for node in each["nodes"]}
+        predicted = {node for restart in preview.get("restarts", ()) for node in restart["nodes"]}
         assert predicted == {daemon.name for daemon in self._daemons if daemon.restarts}
         assert "nodes/n1" not in json.dumps(preview)
 
@@ -176,11 +176,11 @@ def check_change(change: Any, old: Any, new: Any, at: Controller, exporter: Cont
         assert conflict["localAuthor"] == f"user:{at.admin}"
         assert conflict.get("localWins", False) == (old["spec"] == new["spec"])
     if change["kind"] == "BUNDLE_CHANGE_KIND_POLICY":
-        old_fields, new_fields = (flatten("policy", each.get("spec", {})) for each in (old, new))
+        old_fields, new_fields = (flatten("policy", policy.get("spec", {})) for policy in (old, new))
         assert {
-            normalize(each["field"]): (each.get("oldValue"), each.get("newValue"))
-            for each in change.get("fields", ())
-            if each["field"].startswith("policy.")
+            normalize(field_change["field"]): (field_change.get("oldValue"), field_change.get("newValue"))
+            for field_change in change.get("fields", ())
+            if field_change["field"].startswith("policy.")
         } == {
             path: (old_fields.get(path), new_fields.get(path))
             for path in old_fields | new_fields
@@ -192,7 +192,7 @@ def check_change(change: Any, old: Any, new: Any, at: Controller, exporter: Cont
 
 def is_visible_in_listings(change: Any) -> bool:
     """Returns False for the changes to nodes and rollouts, which the daemons reveal instead."""
-    paths = [each["field"] for each in change.get("fields", ())]
+    paths = [field_change["field"] for field_change in change.get("fields", ())]
     is_rollout = paths and all(path.startswith("rollout.") for path in paths)
     return change["kind"] != "BUNDLE_CHANGE_KIND_OTHER" and not is_rollout
 
@@ -220,7 +220,7 @@ def flatten(path: str, value: Any) -> dict[str, str]:
     """Returns the leaves of a JSON value by path, as a review displays them."""
     if isinstance(value, dict):
         leaves = (flatten(f"{path}.{key}", item) for key, item in value.items())
-        return {path: text for each in leaves for path, text in each.items()}
+        return {path: text for leave in leaves for path, text in leave.items()}
     text = ", ".join(value) if isinstance(value, list) else str(value)
     return {normalize(path): '"(hidden)"' if text.startswith(PREFIX) else text}
 

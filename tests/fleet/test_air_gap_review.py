@@ -286,7 +286,7 @@ def test_text_from_the_bundle_cannot_forge_a_line_on_a_terminal(
     forged, columns = "policy global/forged created", 60
     prefixes = ["\n", "\r", "\x1b[666D", "\x9b666D", "\u2028", "\u202e", "\u754c" * 20]
     prefixes += (" " * count for count in range(columns))
-    spec = {"components": {"app": {"configuration": {each + forged: 1 for each in prefixes}}}}
+    spec = {"components": {"app": {"configuration": {prefix + forged: 1 for prefix in prefixes}}}}
     fleet.root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="sip", spec=spec))
     [bundle] = fleet.root.export_bundle(island)
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
@@ -313,7 +313,7 @@ def test_a_conflict_says_which_edit_wins(fleet: Fleet, island: Controller) -> No
     update_policy(root, "island/sip", "remote")
     bundle = root.export_bundle(island)
 
-    [change] = [each for each in review(island, bundle)[0].changes if each.conflicts]
+    [change] = [change for change in review(island, bundle)[0].changes if change.conflicts]
     island.ctl("bundle import", *bundle)
 
     [conflict] = change.conflicts
@@ -347,7 +347,7 @@ def test_changes_beyond_the_limits_are_counted_and_hide_no_other_kind(
     preview, _ = review(fleet.root, island.export_bundle(fleet.root))
 
     listed = [change.name for change in preview.changes]
-    unlisted = {each.collection: each.count for each in preview.unlisted}
+    unlisted = {count.collection: count.count for count in preview.unlisted}
     assert sum("/policies/" in name for name in listed) == 2
     assert "domains/island/bindings/ops" in listed
     assert sum(name.startswith("nodes/") for name in listed) == 1

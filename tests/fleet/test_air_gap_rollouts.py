@@ -231,7 +231,7 @@ def test_a_site_that_waits_for_a_bundle_is_not_described_as_a_fault(sites: Sites
     release(sites, "3.0")
     status = sites.ctl("rollout status global/sip -o json").json
     assert [node["reason"] for node in status["nodes"]] == ["no result yet from air-gapped island"]
-    assert [each["domain"] for each in status["domains"]] == ["global"]
+    assert [domain["domain"] for domain in status["domains"]] == ["global"]
     assert "sync manual  1 node connected" in island.ctl("federation status").out
 
 

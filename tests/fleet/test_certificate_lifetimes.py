@@ -26,7 +26,7 @@ def test_one_minute_certificates_are_renewed_on_time_without_alerts(fleet: Fleet
             serials[directory].add(leaf.serial_number)
 
     # One renewal every 40 to 48 seconds, which is more than the burst of the rate limit.
-    assert all(9 <= len(each) <= 11 for each in serials.values()), serials
+    assert all(9 <= len(serial) <= 11 for serial in serials.values()), serials
     assert fleet.root.node_ids("mode = LIVE") == ["edge-1"]
     for host in (fleet.root, zone, node):
         assert not [line for line in host.log.splitlines() if "warning" in line.lower()]

@@ -115,9 +115,9 @@ def test_a_command_to_an_offline_node_is_cancelled(fleet: Fleet) -> None:
     assert "cancel" in ctl(f"command cancel {command} --reason 'not needed'").out
 
     assert "CANCELLED" in ctl(f"get command {command} -w", code=ExitCode.FAILED).out
-    shown = ctl("get command", command).out
+    output = ctl("get command", command).out
     for text in ("CANCELLED", "cancellation requested", "not needed"):
-        assert text in shown
+        assert text in output
     described = ctl("describe command", command).out
     assert "cancel requested: yes" in described
     assert "cancel reason: not needed" in described
@@ -337,9 +337,9 @@ def test_an_unsigned_artifact_states_whether_it_can_be_deployed(fleet: Fleet) ->
     ctl = fleet.root.ctl
     options = f"--kind package --component app --digest sha256:{'a' * 64} --component-version"
 
-    shown = ctl(f"create artifact global/app-1 {options} 1").out
-    assert "requires SIGNATURE" not in shown
-    assert "global allows unverified versions" in shown
+    output = ctl(f"create artifact global/app-1 {options} 1").out
+    assert "requires SIGNATURE" not in output
+    assert "global allows unverified versions" in output
 
     ctl("set supply-policy global --gate enforce")
     assert "global rejects unverified versions" in ctl(f"create artifact global/app-2 {options} 2").out

@@ -269,7 +269,7 @@ def test_write_reports_the_conflict_that_it_closes(fleet: Fleet, zone: Controlle
     root.ctl("create node n2 --domain zone")
     items = [{"node": {"name": f"nodes/{id_}", "spec": {"region": "x"}}} for id_ in ("n1", "n2")]
     batch = root.api.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=items, validate_only=True))
-    closed = [[each.name for each in item.receipt.closed_conflicts] for item in batch.results]
+    closed = [[conflict.name for conflict in item.receipt.closed_conflicts] for item in batch.results]
     assert closed == [[f"conflicts/{conflict}"], []]
     file.write_text("node: {name: nodes/n1, spec: {region: x}}")
     assert "open conflict" in root.ctl("diff -f", file, code=ExitCode.DIFFERENT).out

@@ -90,7 +90,7 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     basic = api.GetDomain(domain_pb2.GetDomainRequest(name="domains/zone")).domain
     assert basic.controller_mode == replaying
     graph = api.GetGraph(graph_pb2.GetGraphRequest(root="controllers/zone-control"))
-    assert {each.name: each.mode for each in graph.vertices}["controllers/zone-control"] == replaying
+    assert {vertex.name: vertex.mode for vertex in graph.vertices}["controllers/zone-control"] == replaying
     outline = graph_pb2.GetGroupedGraphRequest(domain="zone", include_subtree=True, outline=graph_pb2.GraphOutline())
     assert api.GetGroupedGraph(outline).entries[0].status == graph_pb2.DOMAIN_STATUS_LAGGING
 

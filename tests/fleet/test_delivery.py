@@ -210,7 +210,7 @@ def test_a_blocked_version_does_not_expose_another_policys_version(sites: Sites)
 
     desired = sites.fleet.root.node("a").effective_desired_state
     assert desired.desired_state.components["sip"].target_version == "1.0"
-    assert [each.version for each in desired.held_back] == ["1.0"]
+    assert [held_back.version for held_back in desired.held_back] == ["1.0"]
     assert daemon.versions == ["1.0"]
     assert json.loads(daemon.config_file.read_text()) == {"port": 1}
 

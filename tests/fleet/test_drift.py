@@ -100,9 +100,9 @@ def test_a_new_policy_version_is_drift_until_it_is_applied(fleet: Fleet, zone: C
 
 def test_the_cli_shows_waives_and_watches_drift(zone: Controller) -> None:
     zone.ctl("set desired-state edge-1 --version app=9.0.0")
-    shown = zone.ctl("get drift edge-1").out
-    assert "target_version" in shown
-    assert "missing_major_release" in shown
+    output = zone.ctl("get drift edge-1").out
+    assert "target_version" in output
+    assert "missing_major_release" in output
     assert "DRIFTING" in zone.ctl("get drift zone").out
     assert "zone" in [domain["id"] for domain in zone.ctl("get drift -o json").json["domains"]]
 

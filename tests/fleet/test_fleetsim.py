@@ -101,10 +101,10 @@ def test_misbehaving_nodes_are_labelled_and_do_not_affect_others(
 
 
 def test_the_help_lists_every_scenario_and_an_example() -> None:
-    shown = run_command(souverix_fleetsim, ["--help"]).out
+    output = run_command(souverix_fleetsim, ["--help"]).out
     for scenario in SCENARIOS:
-        assert f"  {scenario} " in shown
-    assert "souverix-fleetsim --nodes 100 --seed 7" in shown
+        assert f"  {scenario} " in output
+    assert "souverix-fleetsim --nodes 100 --seed 7" in output
 
 
 def test_a_node_does_not_upgrade_before_its_wave(fleet: Fleet) -> None:
@@ -114,4 +114,4 @@ def test_a_node_does_not_upgrade_before_its_wave(fleet: Fleet) -> None:
     fleet.advance(seconds=40)
 
     upgraded = fleet.root.ctl("get nodes --filter 'version.app = 9.9.9' -o json").json["nodes"]
-    assert [each["id"] for each in upgraded] == ["sim-01"]
+    assert [node["id"] for node in upgraded] == ["sim-01"]

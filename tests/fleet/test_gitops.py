@@ -93,9 +93,9 @@ def test_a_pause_survives_an_undo_and_the_removal_of_the_strategy(sites: Sites) 
     stop_at_the_lab(sites)
     sites.push("2.0", LAB, expires=300)
     sites.commit("2.0", None, expires=300)
-    refused = sites.run_ci(code=ExitCode.MANUAL_CHANGE)
-    assert "removing the strategy would deliver its change" in refused.out
-    assert "removing the strategy would deliver its change" in refused.err
+    rejection = sites.run_ci(code=ExitCode.MANUAL_CHANGE)
+    assert "removing the strategy would deliver its change" in rejection.out
+    assert "removing the strategy would deliver its change" in rejection.err
 
     sites.ctl("rollout undo global/sip --yes")
     assert sites.get_state() == "PAUSED"
@@ -154,8 +154,8 @@ def test_diff_verifies_a_new_artifact(sites: Sites, is_signed: bool) -> None:
     sites.commit("2.0", ONE)
 
     def plan() -> str:
-        shown = sites.ctl("diff -f", sites.file, "-f", file, code=ExitCode.DIFFERENT).out
-        return shown.partition("~ policy")[2]
+        output = sites.ctl("diff -f", sites.file, "-f", file, code=ExitCode.DIFFERENT).out
+        return output.partition("~ policy")[2]
 
     combined = plan()
     assert ("plan: updates 1 node" in combined) is is_signed

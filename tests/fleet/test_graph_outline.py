@@ -48,7 +48,7 @@ def test_exceptions_are_listed_and_healthy_zones_are_summed(fleet: Fleet) -> Non
         (HEALTHY, "HEALTHY"),
     ]
     versions = entries(before)[HEALTHY].group.summary.versions.values
-    assert {each.value: each.node_count for each in versions} == {"1.4.7": 10, "1.4.8": 7}
+    assert {version.value: version.node_count for version in versions} == {"1.4.7": 10, "1.4.8": 7}
     assert vertices(before)[HEALTHY].matching_node_count == 7
     request = domain_pb2.ListDomainsRequest(domain="z0003", view="DOMAIN_VIEW_SUMMARY")
     assert entries(before)["z0003"].domain == fleet.root.api.ListDomains(request).domains[0]
@@ -95,7 +95,7 @@ def test_each_end_of_a_link_knows_its_own_backlog(fleet: Fleet) -> None:
     zone.ctl("create policy zone/b --config app:port=2 --yes")
     fleet.advance(seconds=30)
 
-    at_root, at_zone = (entries(get_outline(each))["zone"].link for each in (fleet.root, zone))
+    at_root, at_zone = (entries(get_outline(controller))["zone"].link for controller in (fleet.root, zone))
     assert at_root.direction == at_zone.direction == graph_pb2.SYNC_DIRECTION_NONE
     assert min(at_root.lag.seconds, at_zone.lag.seconds) >= 30
     assert min(at_root.downstream_event_count, at_zone.upstream_event_count) > 0

@@ -30,7 +30,9 @@ def test_a_voided_transfer_does_not_hide_the_writes_of_an_honest_zone(fleet: Fle
     fleet.advance(seconds=SETTLE_S)
     create_policy(zone, "zone/after", durable_at="global")
 
-    assert [sorted(policy_versions(each, "zone")) for each in (root, region, zone)] == [["after", "before"]] * 3
+    assert [sorted(policy_versions(controller, "zone")) for controller in (root, region, zone)] == [
+        ["after", "before"]
+    ] * 3
 
 
 def test_bundles_return_root_events_that_only_a_grandchild_has(fleet: Fleet) -> None:
@@ -52,7 +54,7 @@ def test_bundles_return_root_events_that_only_a_grandchild_has(fleet: Fleet) -> 
         source.send_bundle(target, "--full", code=None)
         fleet.advance(seconds=10)
 
-    assert [policy_versions(each, "global") for each in (root, zone)] == [{"sip": "v1"}] * 2
+    assert [policy_versions(controller, "global") for controller in (root, zone)] == [{"sip": "v1"}] * 2
 
 
 def test_a_node_survives_a_restore_that_recovers_half_of_its_move(fleet: Fleet) -> None:
@@ -93,7 +95,10 @@ def test_an_agent_that_followed_a_wholly_lost_move_is_reported_and_recovers(
         node.start()
         fleet.advance(seconds=10)
 
-    backups = {each.name: (each, each.back_up()) for each in (root, source, zone)}.values()
+    backups = {
+        other_controller.name: (other_controller, other_controller.back_up())
+        for other_controller in (root, source, zone)
+    }.values()
     root.ctl("set placement n1 --domain zone")
     fleet.advance(seconds=3 * GRACE_PERIOD_S)
     [item] = source.attention("STRAY_AGENT")

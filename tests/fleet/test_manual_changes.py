@@ -55,9 +55,9 @@ def test_ci_does_not_revert_an_emergency_edit(sites: Sites) -> None:
     sites.run_ci()
     reconnect(sites.fleet, zone)
 
-    refused = sites.run_ci(KEPT)
-    assert "sip.configuration.trunk was changed manually by user:" in refused.err
-    assert "(the trunk is cut)" in refused.err
+    rejection = sites.run_ci(KEPT)
+    assert "sip.configuration.trunk was changed manually by user:" in rejection.err
+    assert "(the trunk is cut)" in rejection.err
     sites.wait(40)
     assert "backup" in daemon.config_file.read_text()
 
@@ -152,9 +152,9 @@ def test_a_manual_deletion_is_kept(fleet: Fleet, kind: str) -> None:
     apply(fleet, document)
     ctl("delete", case.edit.split()[1].replace("desired-state", "node"), case.name, "--reason=gone")
 
-    refused = apply(fleet, document, policy("global/other"), code=KEPT)
-    assert "deleted manually by user:" in refused.err
-    assert "(gone)" in refused.err
+    rejection = apply(fleet, document, policy("global/other"), code=KEPT)
+    assert "deleted manually by user:" in rejection.err
+    assert "(gone)" in rejection.err
     apply(fleet, policy("global/other"))
     if kind not in ("node", "domain"):  # Their IDs cannot be reused.
         taken = apply(fleet, document, policy("global/other"), options="--take-over")
@@ -166,8 +166,8 @@ def test_the_other_changes_are_applied_and_nothing_is_pruned(fleet: Fleet) -> No
     apply(fleet, policy(trunk="primary"), policy("global/web", port=1), node)
     ctl("set policy global/sip --config app:trunk=backup")
 
-    refused = apply(fleet, policy(trunk="primary", a=1), policy("global/web", port=2), code=KEPT)
-    assert "node n1: not pruned" in refused.err
+    rejection = apply(fleet, policy(trunk="primary", a=1), policy("global/web", port=2), code=KEPT)
+    assert "node n1: not pruned" in rejection.err
     assert fleet.root.node_ids() == ["n1"]
     assert configuration_of(fleet.root) == {"trunk": "backup"}
     assert configuration_of(fleet.root, "global/web") == {"port": 2}

@@ -139,7 +139,7 @@ def test_a_site_asks_for_its_rebuild_if_all_records_of_its_move_are_lost(fleet: 
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     fleet.advance(seconds=5)
-    backups = {each: each.back_up() for each in (root, region)}
+    backups = {other_controller: other_controller.back_up() for other_controller in (root, region)}
     fleet.advance(seconds=30)
     root.ctl("federation move zone --new-parent global --as moved --yes")
     region.stop()

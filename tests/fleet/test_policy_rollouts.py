@@ -46,7 +46,7 @@ class Repository:
         assert "COMPLETED" in self.ctl(f"rollout status global/{name}").out
 
     def revisions(self) -> list[str]:
-        return [each["id"] for each in self.ctl("rollout history global/sip -o json").json["revisions"]]
+        return [revision["id"] for revision in self.ctl("rollout history global/sip -o json").json["revisions"]]
 
 
 @pytest.fixture

@@ -104,7 +104,7 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     assert keys_of(stolen) == {stolen_key} != {domain_key(root)}
     assert members(root) == {"honest": "TRUSTED", "stolen": "RETIRED"}
     entries = root.ctl("get audit --domain stolen -o json").json["entries"]
-    assert {each["record"]["action"] for each in entries if "planted" in str(each)} <= {"events.voided"}
+    assert {entry["record"]["action"] for entry in entries if "planted" in str(entry)} <= {"events.voided"}
     assert "secret_key.published" in root.ctl("get audit --domain stolen -o json").out
 
 
@@ -158,7 +158,10 @@ def test_late_evidence_of_a_lost_exclusion_resumes_recovery_mode(
     stolen = fleet.add_controller("stolen", region)
     set_password(root, "original", verb="create")
     fleet.advance(seconds=3)
-    stolen_keys, backups = keys_of(stolen), {each: each.back_up() for each in (root, region)}
+    stolen_keys, backups = (
+        keys_of(stolen),
+        {other_controller: other_controller.back_up() for other_controller in (root, region)},
+    )
     stolen.stop()
     region.ctl("federation retire stolen --force --yes --reason stolen")
     fleet.advance(seconds=3)
@@ -212,7 +215,7 @@ def test_recovery_mode_is_visible_until_an_administrator_confirms(fleet: Fleet) 
     fleet.advance(seconds=5)
     assert not is_recovering(root)
     assert not root.attention("RECOVERY_MODE")
-    [entry] = [each for each in audit_entries(root, "ConfirmMembership") if each.record.changes]
+    [entry] = [entry for entry in audit_entries(root, "ConfirmMembership") if entry.record.changes]
     assert entry.record.principal == "user:alice"
 
 

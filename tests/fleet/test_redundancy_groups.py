@@ -175,7 +175,7 @@ def test_drift_is_repaired_one_member_at_a_time_and_also_while_offline(sites: Si
     sites.push("1.0", None, port=5060)
 
     def is_repaired(*daemons: Daemon) -> bool:
-        return all(json.loads(each.config_file.read_text()) and each.is_up for each in daemons)
+        return all(json.loads(daemon.config_file.read_text()) and daemon.is_up for daemon in daemons)
 
     sites.wait_until(lambda: is_repaired(*pair), 300, 5)
     sites.wait(20)
@@ -489,7 +489,7 @@ def test_an_air_gapped_zone_enforces_the_limit(sites: Sites) -> None:
     island.ctl("create policy island/routes --config sip:route=new --soak-time 10s --yes")
 
     wait_for_version(sites, "2.0", *pair)
-    sites.wait_until(lambda: all("new" in each.config_file.read_text() for each in pair), 300, 5)
+    sites.wait_until(lambda: all("new" in daemon.config_file.read_text() for daemon in pair), 300, 5)
     assert_never_down_together(*pair)
 
 

@@ -227,7 +227,7 @@ def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) ->
     for private in ("replacement controller hidden-zone", "hidden-reason", "hidden-plan"):
         assert private in listed
     records = (entry.record for entry in audit_entries(root, "CreateJoinToken"))
-    [record] = (each for each in records if each.justification == "hidden-reason")
+    [record] = (record for record in records if record.justification == "hidden-reason")
     assert (record.details["child"], record.details["replace"]) == ("hidden-zone", "true")
 
 

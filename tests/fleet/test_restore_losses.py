@@ -62,7 +62,7 @@ def artifact(at: Controller, name: str = "global/app") -> Any:
 
 
 def missing_digests(at: Controller) -> set[str]:
-    return {each["digest"] for each in artifact(at).get("missingContent", ())}
+    return {missing["digest"] for missing in artifact(at).get("missingContent", ())}
 
 
 def test_writes_recovered_without_audit_entries_are_listed(fleet: Fleet, zone: Controller, tmp_path: Path) -> None:

@@ -131,7 +131,7 @@ def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     domains = root.ctl("get domains -o json").json["domains"]
-    assert {each["id"] for each in domains} == {"global", "region", "successor"}
+    assert {domain["id"] for domain in domains} == {"global", "region", "successor"}
 
 
 def test_recovered_controller_revocation_invalidates_the_attackers_writes(fleet: Fleet) -> None:

@@ -54,11 +54,11 @@ def exchange(fleet: Fleet, parent: Controller, *children: Controller) -> None:
 
 def assert_converged(parent: Controller, peers: list[Controller], *expected: str) -> None:
     heads = stream_heads(parent, parent.name, audit=False)
-    for each in (parent, *peers):
-        each.admin = ADMIN  # The administrator of an air-gapped zone may not read its parent.
-        assert policy_versions(each, parent.name).keys() == set(expected)
-        assert stream_heads(each, parent.name, audit=False) == heads
-        assert_log_verifies(each)
+    for controller in (parent, *peers):
+        controller.admin = ADMIN  # The administrator of an air-gapped zone may not read its parent.
+        assert policy_versions(controller, parent.name).keys() == set(expected)
+        assert stream_heads(controller, parent.name, audit=False) == heads
+        assert_log_verifies(controller)
 
 
 @pytest.mark.parametrize("level", ["root", "region"])

@@ -70,7 +70,7 @@ def test_every_watch_rejects_a_token_from_before_a_restore(fleet: Fleet) -> None
         policy_pb2.WatchPoliciesRequest(),
         rollout_pb2.WatchRolloutsRequest(),
     ]
-    watches = {each.rpartition("/")[2] for each in READ_METHODS if "/Watch" in each}
+    watches = {method.rpartition("/")[2] for method in READ_METHODS if "/Watch" in method}
     assert set(map(method_name, requests)) == watches
     before_backup = watch_until_bookmark(root, NODES)
     backup = root.back_up()

@@ -158,7 +158,7 @@ def test_secrets_of_stable_and_pinned_revisions_survive_a_key_rotation(fleet: Fl
     fleet.partition(zone)
     root.ctl("set policy global/sip --secret app:password=- --yes", stdin="current")
     root.ctl("rollout pause global/sip")
-    assert any(each.get("keyReplaced") for each in root.ctl("get secrets -o json").json["secrets"])
+    assert any(secret.get("keyReplaced") for secret in root.ctl("get secrets -o json").json["secrets"])
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
 

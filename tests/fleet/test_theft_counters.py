@@ -138,7 +138,7 @@ def test_a_zone_repeats_a_write_that_a_forged_context_has_superseded(fleet: Flee
     forge_context(fleet, fleet.root, zone)
 
     values = theft.replica_of(fleet.root).state.siblings(Key("zone", "bindings/door", EXISTENCE))
-    assert {each.origin.controller for each in values} == {fleet.root.id, zone.id}
+    assert {value.origin.controller for value in values} == {fleet.root.id, zone.id}
 
 
 def test_a_zone_escapes_a_forged_context_that_outlasts_the_revocation(fleet: Fleet) -> None:

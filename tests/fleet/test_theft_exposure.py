@@ -113,7 +113,7 @@ def test_secrets_are_scanned_again_only_after_a_change(fleet: Fleet, zone: Contr
     [item] = list_items(fleet)
 
     with mock.patch("controller.features.attention.probes.secrets.SecretScan", wraps=SecretScan) as scan:
-        assert [each.id for each in list_items(fleet)] == [item.id]
+        assert [item.id for item in list_items(fleet)] == [item.id]
         scan.assert_not_called()
 
         fleet.root.ctl("delete policy global/base --yes")

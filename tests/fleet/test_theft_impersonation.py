@@ -206,7 +206,7 @@ def test_users_reject_a_stolen_zone_that_was_retired(fleet: Fleet, zone: Control
 
 def read_ca_refs(controller: Controller, *path: str) -> list[tuple[CaRef, ...]]:
     """Returns the chain of each CA of the last domain in `path`, under the active CAs of the others."""
-    replies = (json.loads(controller.ctl(f"get rotation {each} -o json").out) for each in path)
+    replies = (json.loads(controller.ctl(f"get rotation {domain} -o json").out) for domain in path)
     *ancestors, own = ([parse_der(b64decode(ca)) for ca in reply["rotation"]["certificates"]] for reply in replies)
     issuers = [cas[0] for cas in reversed(ancestors)]
     return [get_ca_refs([ca, *issuers]) for ca in own]

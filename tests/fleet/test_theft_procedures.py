@@ -21,7 +21,7 @@ from tests.support.processes.operator_shell import read_shell_blocks
 
 def follow_guide(fleet: Fleet, section: str, since: str, stolen: Controller, *sites: Controller) -> str:
     """Runs a section's commands with this fleet's hosts and time of theft. Returns their standard output."""
-    contexts, output = {each.name: each for each in (stolen, *sites)}, ""
+    contexts, output = {controller.name: controller for controller in (stolen, *sites)}, ""
     script = "".join(read_shell_blocks(section)).replace("\\\n", "")
     script = script.replace("/etc/souverix/global.toml", str(fleet.root.settings_file))
     # What the deployment guide leaves in the working directory.
@@ -31,9 +31,9 @@ def follow_guide(fleet: Fleet, section: str, since: str, stolen: Controller, *si
         command = re.sub(r"\$\(souverix-controller (.*)\)", lambda call: stolen.run(*call[1].split()).out.strip(), line)
         with chdir(fleet.directory):
             match [
-                str(each)
+                str(argument)
                 for word in shlex.split(command)
-                for each in (sorted(Path().glob(word)) if "*" in word else [word])
+                for argument in (sorted(Path().glob(word)) if "*" in word else [word])
             ]:
                 case ["souverix-controller", "join", "--host", _, *options]:
                     shutil.rmtree(stolen.directory)

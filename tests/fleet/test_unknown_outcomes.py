@@ -29,7 +29,7 @@ def failure_reason(method: Any, request: Any) -> str:
 
 def test_outcome_is_unknown_if_a_batch_fails_in_its_second_domain(fleet: Fleet) -> None:
     fleet.add_controller("zone")
-    items = [CreateNodeRequest(node_id=f"in-{each}", domain=each) for each in (ROOT, "zone")]
+    items = [CreateNodeRequest(node_id=f"in-{domain}", domain=domain) for domain in (ROOT, "zone")]
     execute = Writer.execute
 
     async def fail_in_zone(writer: Writer, call: WriteCall) -> Any:

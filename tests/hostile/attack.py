@@ -121,9 +121,9 @@ def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
         with tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path, kind.target(Path(path)) as target:
             found[name] = attack(name, target, seed, count)
         print_progress(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
-    took_s = sum(each.took_s for each in found.values())
-    genuine_s = sum(each.genuine_s * each.cases for each in found.values())
-    cases = sum(each.cases for each in found.values())
+    took_s = sum(result.took_s for result in found.values())
+    genuine_s = sum(result.genuine_s * result.cases for result in found.values())
+    cases = sum(result.cases for result in found.values())
     return build_report(
         "hostile",
         "cases/s",
@@ -131,9 +131,9 @@ def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
         {"genuine": [cases / genuine_s]},
         seed=seed,
         cases=cases,
-        outcomes={name: dict(sorted(each.outcomes.items())) for name, each in found.items()},
-        memory_mib={name: [each.before_mib, each.after_mib] for name, each in found.items()},
-        seconds={name: rounded(each.took_s) for name, each in found.items()},
+        outcomes={name: dict(sorted(result.outcomes.items())) for name, result in found.items()},
+        memory_mib={name: [result.before_mib, result.after_mib] for name, result in found.items()},
+        seconds={name: rounded(result.took_s) for name, result in found.items()},
     )
 
 
@@ -176,9 +176,9 @@ def _judged_genuine(name: str, target: Target) -> float:
 def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
     crafted = list(target.crafted())
     yield from crafted
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(count - len(crafted)):
-        yield mutate(chance, chance.choice(target.originals), target.originals)
+        yield mutate(rng, rng.choice(target.originals), target.originals)
 
 
 @contextmanager

@@ -167,9 +167,9 @@ def _parts(data: bytes) -> object:
 
 
 def _signed(manifest: bundle_pb2.Manifest, segments: bytes, signer: Ed25519Signer, key_id: str = "") -> bytes:
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=key_id or signer.key_id, signature=signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=key_id or signer.key_id, signature=signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + segments
 

@@ -82,7 +82,7 @@ class _Evidence(InProcess):
             component="souverix-rempart",
             version="1.4.7",
             digest=f"sha256:{PAYLOAD_DIGEST}",
-            envelopes=[artifact_pb2.SignedEnvelope(document=each) for each in envelopes],
+            envelopes=[artifact_pb2.SignedEnvelope(document=envelope) for envelope in envelopes],
             sbom=observation_pb2.BlobRef(digest=digest, size_bytes=len(self._sbom)),
         )
         return verify_artifact(spec, self._trust, {digest: sbom}, NOW_MS)
@@ -139,7 +139,7 @@ def _meaning(envelope: bytes) -> object:
         return (
             found["payloadType"],
             _unpadded(found["payload"]),
-            {_unpadded(each["sig"]) for each in found["signatures"]},
+            {_unpadded(signature["sig"]) for signature in found["signatures"]},
         )
     except (ValueError, KeyError, TypeError, RecursionError, binascii.Error):
         return envelope
@@ -298,7 +298,7 @@ def _ders(pem: bytes) -> object:
     """Returns the certificates in DER, without the text around them."""
     blocks = pem.split(b"-----BEGIN CERTIFICATE-----")[1:]
     try:
-        ders = [base64.b64decode(each.partition(b"-----END CERTIFICATE-----")[0]) for each in blocks]
+        ders = [base64.b64decode(block.partition(b"-----END CERTIFICATE-----")[0]) for block in blocks]
     except binascii.Error:
         return pem
     return ders or pem

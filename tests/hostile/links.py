@@ -58,19 +58,19 @@ class Case:
 
 def mutations(count: int, seed: int) -> Iterator[Case]:
     """Yields damaged frames. Equal seeds give equal frames."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     genuine = originals()
     kinds = sorted(genuine)
     names = sorted(_BYTE_MUTATIONS)
     for number in range(count):
         kind = kinds[number % len(kinds)]
         original = genuine[kind]
-        if kind in ("replay", "deposit") and chance.random() < 0.5:
-            name = chance.choice(sorted(_CHUNK_MUTATIONS))
-            frame = _mutated_chunk(kind, original, _CHUNK_MUTATIONS[name], chance)
+        if kind in ("replay", "deposit") and rng.random() < 0.5:
+            name = rng.choice(sorted(_CHUNK_MUTATIONS))
+            frame = _mutated_chunk(kind, original, _CHUNK_MUTATIONS[name], rng)
         else:
-            name = chance.choice(names)
-            frame = _BYTE_MUTATIONS[name](original, chance)
+            name = rng.choice(names)
+            frame = _BYTE_MUTATIONS[name](original, rng)
         yield Case(number, kind, name, frame, original)
 
 
@@ -162,35 +162,35 @@ def originals() -> dict[str, bytes]:
 # Damaged bytes.
 
 
-def _flip(data: bytes, chance: random.Random) -> bytes:
+def _flip(data: bytes, rng: random.Random) -> bytes:
     changed = bytearray(data)
-    for _ in range(chance.randint(1, 4)):
-        changed[chance.randrange(len(changed))] ^= 1 << chance.randrange(8)
+    for _ in range(rng.randint(1, 4)):
+        changed[rng.randrange(len(changed))] ^= 1 << rng.randrange(8)
     return bytes(changed)
 
 
-def _cut(data: bytes, chance: random.Random) -> bytes:
-    return data[: chance.randrange(len(data))]
+def _cut(data: bytes, rng: random.Random) -> bytes:
+    return data[: rng.randrange(len(data))]
 
 
-def _drop(data: bytes, chance: random.Random) -> bytes:
-    at = chance.randrange(len(data))
-    return data[:at] + data[at + chance.randint(1, 16) :]
+def _drop(data: bytes, rng: random.Random) -> bytes:
+    at = rng.randrange(len(data))
+    return data[:at] + data[at + rng.randint(1, 16) :]
 
 
-def _insert(data: bytes, chance: random.Random) -> bytes:
-    at = chance.randrange(len(data))
-    return data[:at] + chance.randbytes(chance.randint(1, MAX_INSERTED)) + data[at:]
+def _insert(data: bytes, rng: random.Random) -> bytes:
+    at = rng.randrange(len(data))
+    return data[:at] + rng.randbytes(rng.randint(1, MAX_INSERTED)) + data[at:]
 
 
-def _repeat(data: bytes, chance: random.Random) -> bytes:
-    begin = chance.randrange(len(data))
-    piece = data[begin : begin + chance.randint(1, 64)]
+def _repeat(data: bytes, rng: random.Random) -> bytes:
+    begin = rng.randrange(len(data))
+    piece = data[begin : begin + rng.randint(1, 64)]
     return data[:begin] + piece + data[begin:]
 
 
-def _noise(data: bytes, chance: random.Random) -> bytes:
-    return chance.randbytes(chance.randint(0, len(data)))
+def _noise(data: bytes, rng: random.Random) -> bytes:
+    return rng.randbytes(rng.randint(0, len(data)))
 
 
 _BYTE_MUTATIONS = {"flip": _flip, "cut": _cut, "drop": _drop, "insert": _insert, "repeat": _repeat, "noise": _noise}
@@ -199,43 +199,43 @@ _BYTE_MUTATIONS = {"flip": _flip, "cut": _cut, "drop": _drop, "insert": _insert,
 # Forged chunks by somebody who knows the protocol but has no key. The hash chain is recomputed.
 
 
-def _reorder(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    one, other = chance.sample(range(len(chunk.reports)), 2)
+def _reorder(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    one, other = rng.sample(range(len(chunk.reports)), 2)
     chunk.reports[one], chunk.reports[other] = chunk.reports[other], chunk.reports[one]
 
 
-def _leave_out(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    del chunk.reports[chance.randrange(len(chunk.reports))]
+def _leave_out(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    del chunk.reports[rng.randrange(len(chunk.reports))]
 
 
-def _say_twice(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    chunk.reports.insert(0, chunk.reports[chance.randrange(len(chunk.reports))])
+def _say_twice(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    chunk.reports.insert(0, chunk.reports[rng.randrange(len(chunk.reports))])
 
 
-def _forge(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    at = chance.randrange(len(chunk.reports))
-    state = node_pb2.ActualState(components=running_app(f"forged-{chance.random()}"))
+def _forge(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    at = rng.randrange(len(chunk.reports))
+    state = node_pb2.ActualState(components=running_app(f"forged-{rng.random()}"))
     report = nodelink_pb2.Report(sequence=at + 1, actual_state=state)
     chunk.reports[at] = report.SerializeToString()
 
 
-def _append(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+def _append(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     state = node_pb2.ActualState(components=running_app("more"))
-    for sequence in range(REPORTS + 1, REPORTS + 1 + chance.randint(1, 100)):
+    for sequence in range(REPORTS + 1, REPORTS + 1 + rng.randint(1, 100)):
         report = nodelink_pb2.Report(sequence=sequence, actual_state=state)
         chunk.reports.append(report.SerializeToString())
 
 
-def _from_the_future(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    chunk.first_sequence += chance.choice((1, 1000, 2**40, 2**63))
+def _from_the_future(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    chunk.first_sequence += rng.choice((1, 1000, 2**40, 2**63))
 
 
-def _number_otherwise(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    chunk.number = chance.choice((0, 2, 7, 2**32 - 1))
+def _number_otherwise(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    chunk.number = rng.choice((0, 2, 7, 2**32 - 1))
 
 
-def _sign_otherwise(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
-    chunk.signature = _OTHER_KEY.sign(chunk.chain_hash + chance.randbytes(8))
+def _sign_otherwise(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+    chunk.signature = _OTHER_KEY.sign(chunk.chain_hash + rng.randbytes(8))
 
 
 _CHUNK_MUTATIONS: dict[str, Callable[[nodelink_pb2.ReplayChunk, random.Random], None]] = {
@@ -251,7 +251,7 @@ _CHUNK_MUTATIONS: dict[str, Callable[[nodelink_pb2.ReplayChunk, random.Random], 
 
 
 def _mutated_chunk(
-    kind: str, original: bytes, mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None], chance: random.Random
+    kind: str, original: bytes, mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None], rng: random.Random
 ) -> bytes:
     message: relay_pb2.RelayLinkServiceConnectRequest | nodelink_pb2.ConnectRequest
     if kind == "deposit":
@@ -260,7 +260,7 @@ def _mutated_chunk(
     else:
         message = nodelink_pb2.ConnectRequest.FromString(original)
         chunk = message.replay_chunk
-    mutate(chunk, chance)
+    mutate(chunk, rng)
     head = chain_start(NODE, SOURCE, chunk.first_sequence)
     for raw in chunk.reports:
         head = chain_next(head, raw)

@@ -34,31 +34,31 @@ SPLINTERS = (
 REPEATS = (1, 2, 500)
 
 
-def mutate(chance: random.Random, data: bytes, others: Sequence[bytes]) -> bytes:
+def mutate(rng: random.Random, data: bytes, others: Sequence[bytes]) -> bytes:
     """Returns the data with one to `MAX_FAULTS` faults. Some faults insert pieces of `others`."""
     changed = bytearray(data)
-    for _ in range(chance.randint(1, MAX_FAULTS)):
-        _spoil(chance, changed, others)
+    for _ in range(rng.randint(1, MAX_FAULTS)):
+        _spoil(rng, changed, others)
     return bytes(changed)
 
 
-def _spoil(chance: random.Random, data: bytearray, others: Sequence[bytes]) -> None:
-    at = chance.randrange(len(data) + 1)
-    length = chance.randint(1, MAX_PIECE)
-    match chance.randrange(8):
+def _spoil(rng: random.Random, data: bytearray, others: Sequence[bytes]) -> None:
+    at = rng.randrange(len(data) + 1)
+    length = rng.randint(1, MAX_PIECE)
+    match rng.randrange(8):
         case 0 | 1 if at < len(data):
-            data[at] ^= 1 << chance.randrange(8)
+            data[at] ^= 1 << rng.randrange(8)
         case 2 if at < len(data):
-            data[at] = chance.randrange(256)
+            data[at] = rng.randrange(256)
         case 3:
             del data[at : at + length]
         case 4:
-            data[at:at] = chance.choice(SPLINTERS) * chance.choice(REPEATS)
+            data[at:at] = rng.choice(SPLINTERS) * rng.choice(REPEATS)
         case 5:
             data[at:at] = data[at : at + length]
         case 6:
-            other = chance.choice(others)
-            start = chance.randrange(len(other))
+            other = rng.choice(others)
+            start = rng.randrange(len(other))
             data[at : at + length] = other[start : start + length]
         case _:
             del data[at:]

@@ -150,26 +150,26 @@ class _Newcomers(InProcess):
         yield b""
 
     def _spoiled_fields(self) -> Iterator[bytes]:
-        chance = random.Random(FIELDS_SPOILED)
+        rng = random.Random(FIELDS_SPOILED)
         for _ in range(FIELDS_SPOILED):
-            asked = Request.FromString(chance.choice(self.originals))
-            match chance.randrange(3):
+            asked = Request.FromString(rng.choice(self.originals))
+            match rng.randrange(3):
                 case 0:
-                    token = mutate(chance, asked.token.encode(), [b"global.open."])
+                    token = mutate(rng, asked.token.encode(), [b"global.open."])
                     asked.token = token.decode("latin-1")
                 case 1:
-                    node = mutate(chance, asked.node.encode(), [b"edge-7edge-8"])
+                    node = mutate(rng, asked.node.encode(), [b"edge-7edge-8"])
                     asked.node = node.decode("latin-1")
                 case _:
-                    asked.request = mutate(chance, asked.request, [self._request])
+                    asked.request = mutate(rng, asked.request, [self._request])
             yield asked.SerializeToString()
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         try:
-            said, meant = Request.FromString(data), Request.FromString(original)
+            received, meant = Request.FromString(data), Request.FromString(original)
         except DecodeError:
             return False
-        return (said.token, said.node, said.request) == (meant.token, meant.node, meant.request)
+        return (received.token, received.node, received.request) == (meant.token, meant.node, meant.request)
 
     def take(self, data: bytes) -> str:
         return self._answer(data)

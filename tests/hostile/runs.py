@@ -88,10 +88,10 @@ class Runs:
             own.stream.controller = self._identity.controller
             yield _resealed(own, self._zone_key, self._signer.key_id)
             yield _resealed(own, self._zone_key, self._zone_key.key_id)
-        chance = random.Random(len(self.originals))
+        rng = random.Random(len(self.originals))
         for number in range(FIELDS_SPOILED):
             run = event_pb2.Run.FromString(self.originals[number % len(self.originals)])
-            _spoil_field(chance, run)
+            _spoil_field(rng, run)
             yield run.SerializeToString()
         yield b""
 
@@ -146,9 +146,9 @@ class Runs:
         own = self._identity.controller
         return (
             {
-                stream: held.applied
-                for stream, held in state.streams.items()
-                if held.applied and stream.origin.controller != own
+                stream: stream_state.applied
+                for stream, stream_state in state.streams.items()
+                if stream_state.applied and stream.origin.controller != own
             },
             {name: record.SerializeToString() for name, record in state.authority.records.items()},
             sorted(grant.SerializeToString() for grant in state.keys.grants()),
@@ -213,25 +213,25 @@ def _said(run: event_pb2.Run) -> object:
     )
 
 
-def _spoil_field(chance: random.Random, run: event_pb2.Run) -> None:
+def _spoil_field(rng: random.Random, run: event_pb2.Run) -> None:
     events = list(run.events)
-    match chance.randrange(5):
+    match rng.randrange(5):
         case 0:
-            at = chance.randrange(len(events))
-            run.events[at] = mutate(chance, events[at], events)
+            at = rng.randrange(len(events))
+            run.events[at] = mutate(rng, events[at], events)
         case 1:
-            run.seal.signature = mutate(chance, run.seal.signature, events)
+            run.seal.signature = mutate(rng, run.seal.signature, events)
         case 2:
-            run.seal.chain_hash = mutate(chance, run.seal.chain_hash, events)
+            run.seal.chain_hash = mutate(rng, run.seal.chain_hash, events)
         case 3:
-            run.seal.key_id = _spoiled_text(chance, run.seal.key_id)
+            run.seal.key_id = _spoiled_text(rng, run.seal.key_id)
         case _:
-            run.stream.controller = _spoiled_text(chance, run.stream.controller)
+            run.stream.controller = _spoiled_text(rng, run.stream.controller)
 
 
-def _spoiled_text(chance: random.Random, text: str) -> str:
+def _spoiled_text(rng: random.Random, text: str) -> str:
     data = text.encode()
-    return mutate(chance, data, [data]).decode(errors="replace")
+    return mutate(rng, data, [data]).decode(errors="replace")
 
 
 def _renamed(run: event_pb2.Run) -> None:

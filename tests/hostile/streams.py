@@ -149,21 +149,21 @@ def _meaning(data: bytes) -> object:
         requests = [nodelink_pb2.ConnectRequest.FromString(frame) for frame in frames]
     except DecodeError:
         return data
-    said: list[object] = []
+    contents: list[object] = []
     for request in requests:
         match request.WhichOneof("kind"):
             case "hello":
                 hello = request.hello
-                said.append((hello.node, hello.source, hello.run, hello.public_key))
+                contents.append((hello.node, hello.source, hello.run, hello.public_key))
             case "proof":
-                said.append(request.proof.signature)
+                contents.append(request.proof.signature)
             case "replay_chunk":
-                said.append(links.content(request.replay_chunk))
+                contents.append(links.content(request.replay_chunk))
             case "heartbeat" | "goodbye" | None:
                 pass
             case _:
                 return data
-    return said
+    return contents
 
 
 def _joined(frames: Sequence[bytes]) -> bytes:

@@ -47,7 +47,7 @@ class _PeoplesTokens(InProcess):
 
     def _token(self, header: dict[str, Any] | None = None, key: Any = None, **claims: Any) -> bytes:
         at_s = int(NOW.timestamp())
-        said = {
+        all_claims = {
             "iss": _RULES.issuer,
             "aud": _RULES.audience,
             "sub": "alice",
@@ -56,7 +56,7 @@ class _PeoplesTokens(InProcess):
             "groups": ["noc"],
         } | claims
         headers = {"kid": "k1", **(header or {})}
-        return jwt.encode(said, key or self._key, "ES256", headers=headers).encode()
+        return jwt.encode(all_claims, key or self._key, "ES256", headers=headers).encode()
 
     def crafted(self) -> Iterator[bytes]:
         at_s = int(NOW.timestamp())
@@ -96,16 +96,16 @@ class _PeoplesTokens(InProcess):
         claims = self.originals[0].split(b".")[1]
         for algorithm in ("none", "None", "HS256"):
             head = _encoded(json.dumps({"alg": algorithm, "typ": "JWT", "kid": "k1"}).encode())
-            said = head + b"." + claims
-            yield said + b"."
+            signed_part = head + b"." + claims
+            yield signed_part + b"."
             for secret in (b"", self._file):
-                yield said + b"." + _encoded(hmac.digest(secret, said, hashlib.sha256))
+                yield signed_part + b"." + _encoded(hmac.digest(secret, signed_part, hashlib.sha256))
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         """The text is signed. Base64 can encode the same signature in several ways."""
-        told, _, signature = data.rpartition(b".")
+        signed_part, _, signature = data.rpartition(b".")
         meant, _, genuine = original.rpartition(b".")
-        return told == meant and _decoded(signature) == _decoded(genuine)
+        return signed_part == meant and _decoded(signature) == _decoded(genuine)
 
     def take(self, data: bytes) -> str:
         try:

@@ -87,6 +87,6 @@ class Ctl:
 
 def run_controller(*arguments: str | Path, code: int = 0) -> CtlOutput:
     """Runs a `souverix-controller` command, which must end with this exit code."""
-    ran = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
-    assert ran.returncode == code, ran
-    return CtlOutput(ran.returncode, ran.stdout, ran.stderr)
+    result = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
+    assert result.returncode == code, result
+    return CtlOutput(result.returncode, result.stdout, result.stderr)

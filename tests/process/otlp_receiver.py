@@ -53,7 +53,7 @@ class OtlpReceiver:
     def spans(self, trace_id: str = "") -> list[SeenSpan]:
         """Returns the spans of a trace, or all."""
         with self._lock:
-            return [each for each in self._spans if trace_id in ("", each.trace_id)]
+            return [span for span in self._spans if trace_id in ("", span.trace_id)]
 
     def metrics(self, service: str) -> set[str]:
         """Returns the names of the metrics that a service has sent."""
@@ -97,12 +97,12 @@ class _Metrics(metrics_service_pb2_grpc.MetricsServiceServicer):
 
 def _spans(request: Any) -> Iterator[SeenSpan]:
     for part in request.resource_spans:
-        said = _texts(part.resource.attributes)
+        attributes = _texts(part.resource.attributes)
         for scope in part.scope_spans:
             for span in scope.spans:
                 yield SeenSpan(
-                    said["service.name"],
-                    said.get("service.instance.id", ""),
+                    attributes["service.name"],
+                    attributes.get("service.instance.id", ""),
                     span.name,
                     span.trace_id.hex(),
                     span.span_id.hex(),
@@ -113,4 +113,7 @@ def _spans(request: Any) -> Iterator[SeenSpan]:
 
 
 def _texts(attributes: Any) -> dict[str, str]:
-    return {each.key: str(getattr(each.value, each.value.WhichOneof("value") or "string_value")) for each in attributes}
+    return {
+        attribute.key: str(getattr(attribute.value, attribute.value.WhichOneof("value") or "string_value"))
+        for attribute in attributes
+    }

@@ -154,7 +154,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
         DomainPlan(STRICT_ZONE, TOP, log="sqlite"),
     ]
     federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
-    with federation, federation.clients(TOP) as top:
+    with federation, federation.clients(TOP) as root:
         federation.configure(STRICT_ZONE, 'agents.enrollment = "known"')
         # The last test waits for this lease to expire.
         federation.configure(ZONE, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
@@ -165,7 +165,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
             federation.wait_for_leader(domain)
             federation.wait_for_authority(domain)
         with LinkProxy(federation.address(ZONE, 1)) as link:
-            running = Fleet(federation, link, top)
+            running = Fleet(federation, link, root)
             running.start_agent()
             wait_until(lambda: _has_inventory(running, NODE), "the host's inventory at the top")
             yield running
@@ -237,9 +237,9 @@ def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> 
     assert fleet.observe("first", "backup").returncode == 0
     for number in range(60):
         send_event(str(fleet.event_socket), program="noisy", type=f"flood-{number}")
-    refused = fleet.observe("too-much", "noisy")
-    assert refused.returncode == 1
-    assert "too many events from noisy" in refused.stderr
+    rejection = fleet.observe("too-much", "noisy")
+    assert rejection.returncode == 1
+    assert "too many events from noisy" in rejection.stderr
     assert fleet.observe("second", "backup").returncode == 0
     wait_until(lambda: _reports_refused(fleet), "the agent told of the refused event")
     fleet.federation.processes[f"agent/{NODE}"].kill()
@@ -247,11 +247,11 @@ def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> 
     wait_until(lambda: fleet.observe("third", "backup").returncode == 0, "the agent is back")
     fleet.link.heal()
     wait_until(lambda: any(e.type == "third" for e in fleet.events()), "the events at the top")
-    told = fleet.events()
-    assert [e.type for e in told if e.program == "backup"] == ["first", "second", "third"]
-    assert [e.type for e in told if e.program == "noisy"] == [f"flood-{n}" for n in range(60)]
-    assert [dict(e.values) for e in told if e.type == "events_refused"] == [{"noisy": "1"}]
-    times = [e.event_time.ToNanoseconds() for e in told]
+    local_events = fleet.events()
+    assert [e.type for e in local_events if e.program == "backup"] == ["first", "second", "third"]
+    assert [e.type for e in local_events if e.program == "noisy"] == [f"flood-{n}" for n in range(60)]
+    assert [dict(e.values) for e in local_events if e.type == "events_refused"] == [{"noisy": "1"}]
+    times = [e.event_time.ToNanoseconds() for e in local_events]
     assert times == sorted(times)
 
 

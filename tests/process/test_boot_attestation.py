@@ -35,7 +35,7 @@ def release(ctl: Ctl, files: Path) -> None:
     )  # fmt: skip
     ctl(
         "create", "artifact", f"{ROOT}/linux-1", "--kind", "package", *version, "--envelope", f"{files}/linux-1.json",
-        "--expect-kernel", f"{files}/vmlinuz-1", *(f"--expect-boot-loader={files / each}" for each in boot.LOADERS),
+        "--expect-kernel", f"{files}/vmlinuz-1", *(f"--expect-boot-loader={files / loader}" for loader in boot.LOADERS),
     )  # fmt: skip
 
 
@@ -58,10 +58,10 @@ def test_a_signed_kernel_is_verified_through_a_relay_and_a_changed_log_is_report
         def attest(code: int) -> str:
             return ctl("create", "attestation", NODE, "--wait", "--wait-timeout", "3m", code=code).out
 
-        proved, _, said = attest(0).partition("Self-reported by the node's software")
+        proved, _, self_reported = attest(0).partition("Self-reported by the node's software")
         assert "Attested by the node's TPM:" in proved
         assert f"declared by domains/{ROOT}/artifacts/linux-1" in proved
-        assert "agent.program" in said
+        assert "agent.program" in self_reported
         assert r"unverified path: \EFI\linux\shimx64.efi" in proved
         uncovered = "firmware, initrd, kernel command line, root file system"
         assert f"not covered by boot attestation: {uncovered}" in proved

@@ -46,15 +46,15 @@ def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Local
 
 
 def run_to_exit(module: str, *arguments: str | Path) -> tuple[int, str]:
-    ran = forked_programs.run([sys.executable, "-m", module, *map(str, arguments)])
-    assert "Traceback" not in ran.stderr
-    return ran.returncode, ran.stderr
+    result = forked_programs.run([sys.executable, "-m", module, *map(str, arguments)])
+    assert "Traceback" not in result.stderr
+    return result.returncode, result.stderr
 
 
 def ended_in_1970(module: str, *arguments: str | Path) -> tuple[int, str]:
     command = [sys.executable, "-c", IN_1970, module, *map(str, arguments)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    return ran.returncode, ran.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    return result.returncode, result.stderr
 
 
 def controller_ended(federation: LocalFederation, old: str = "", new: str = "") -> tuple[int, str]:
@@ -66,39 +66,39 @@ def controller_ended(federation: LocalFederation, old: str = "", new: str = "") 
 
 @pytest.mark.parametrize("host", NOT_YET_THERE)
 def test_controller_restarts_if_its_address_is_unavailable(federation: LocalFederation, host: str) -> None:
-    code, said = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
+    code, output = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
     assert code == EXIT_TEMPFAIL
-    assert f"listen.address {host}:7443 cannot be bound" in said
+    assert f"listen.address {host}:7443 cannot be bound" in output
 
 
 @pytest.mark.parametrize("federation", [Setup.JOIN, Setup.OFFLINE_CA], indirect=True)
 def test_controller_restarts_if_the_clock_is_at_1970(federation: LocalFederation) -> None:
-    code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
+    code, output = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
     assert code == EXIT_TEMPFAIL
-    assert "check for clock skew" in said
+    assert "check for clock skew" in output
     federation.start_all()
 
 
 def test_controller_restarts_if_the_metrics_port_is_in_use(federation: LocalFederation) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         section = f'[telemetry]\nprometheus_address = "127.0.0.1:{other.getsockname()[1]}"'
-        code, said = controller_ended(federation, "[log]", f"{section}\n[log]")
+        code, output = controller_ended(federation, "[log]", f"{section}\n[log]")
     assert code == EXIT_TEMPFAIL
-    assert "failed to listen on prometheus_address" in said
+    assert "failed to listen on prometheus_address" in output
 
 
 @pytest.mark.parametrize("place", ["file:///not/mounted", "/proc/not/mounted"])
 def test_controller_restarts_if_the_copy_directory_is_missing(federation: LocalFederation, place: str) -> None:
-    code, said = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
+    code, output = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
     assert code == EXIT_TEMPFAIL
-    assert "history.copies" in said
+    assert "history.copies" in output
 
 
 def test_controller_restarts_if_etcd_is_unavailable(federation: LocalFederation) -> None:
     away = f'kind = "etcd"\nendpoints = ["127.0.0.1:{free_port()}"]'
-    code, said = controller_ended(federation, 'kind = "sqlite"', away)
+    code, output = controller_ended(federation, 'kind = "sqlite"', away)
     assert code == EXIT_TEMPFAIL
-    assert "event log error" in said
+    assert "event log error" in output
 
 
 def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None:
@@ -107,29 +107,29 @@ def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None
     console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
     assert console.exit_code == EXIT_TEMPFAIL
     agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = run_to_exit("souverix.node.main", "run", *agent, "--tls", unmounted)
+    code, output = run_to_exit("souverix.node.main", "run", *agent, "--tls", unmounted)
     assert code == 1
-    assert "identity.pem: No such file" in said
+    assert "identity.pem: No such file" in output
 
 
 def test_relay_restarts_if_its_address_is_unavailable(federation: LocalFederation, tmp_path: Path) -> None:
     tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
     relay = ("--node", "relay-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = run_to_exit("souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600")
+    code, output = run_to_exit("souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600")
     assert code == 1
-    assert "listen 203.0.113.7:7600 cannot be bound" in said
+    assert "listen 203.0.113.7:7600 cannot be bound" in output
 
 
 def test_machine_with_a_wrong_clock_retries_enrollment(federation: LocalFederation, tmp_path: Path) -> None:
     federation.start_all()
     roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / "roots.pem"
-    code, said = ended_in_1970(
+    code, output = ended_in_1970(
         *("souverix.node.main", "enroll", "--node", "edge-7", "--token", f"{ROOT}.id.secret"),
         *("--controller", federation.enrollment_address(ROOT)),
         *("--roots", roots, "--tls", tmp_path / "tls"),
     )
     assert code == 1
-    assert "check for clock skew" in said
+    assert "check for clock skew" in output
 
 
 def test_units_have_no_restart_limit() -> None:

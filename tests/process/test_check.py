@@ -34,9 +34,9 @@ def federation() -> Iterator[LocalFederation]:
 
 
 def run(module: str, *words: object) -> subprocess.CompletedProcess[str]:
-    ran = forked_programs.run([sys.executable, "-m", module, *map(str, words)])
-    assert "Traceback" not in ran.stderr, ran.stderr
-    return ran
+    result = forked_programs.run([sys.executable, "-m", module, *map(str, words)])
+    assert "Traceback" not in result.stderr, result.stderr
+    return result
 
 
 def controller(
@@ -50,8 +50,8 @@ def controller(
 
 
 def files_in(directory: Path) -> dict[Path, bytes | None]:
-    found = (each for each in directory.rglob("*") if each.name != "draft.toml")
-    return {each: each.read_bytes() if each.is_file() else None for each in found}
+    found = (path for path in directory.rglob("*") if path.name != "draft.toml")
+    return {path: path.read_bytes() if path.is_file() else None for path in found}
 
 
 def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFederation) -> None:
@@ -101,12 +101,12 @@ def test_check_is_read_only_and_compares_configuration_with_the_log(federation: 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another user's rights")
 def test_check_run_as_root_uses_the_service_permissions(federation: LocalFederation) -> None:
     federation.data_dir(ROOT).mkdir()
-    for each in (federation.directory, *federation.directory.rglob("*")):
-        os.chown(each, NOBODY, NOBODY)
+    for path in (federation.directory, *federation.directory.rglob("*")):
+        os.chown(path, NOBODY, NOBODY)
     assert "loaded as user nobody" in controller(federation).stdout
     os.chown(federation.signing_key(ROOT), 0, 0)
-    refused = controller(federation)
-    assert (refused.returncode, "Permission denied" in refused.stderr) == (EXIT_CONFIG, True)
+    rejection = controller(federation)
+    assert (rejection.returncode, "Permission denied" in rejection.stderr) == (EXIT_CONFIG, True)
 
 
 def test_node_check_rejects_the_same_errors_as_startup(federation: LocalFederation) -> None:
@@ -126,8 +126,8 @@ def test_node_check_rejects_the_same_errors_as_startup(federation: LocalFederati
         (relay, twice, "has the same port"),
         (relay, 'listen = "203.0.113.7:7443"', "is not a local address"),
     ):
-        refused = checked(tls, more)
-        assert (refused.returncode != 0, cause in refused.stderr) == (True, True), refused
+        rejection = checked(tls, more)
+        assert (rejection.returncode != 0, cause in rejection.stderr) == (True, True), rejection
     passed = checked(node, '[components.app]\nupdater = "none"')
     assert (passed.returncode, "components.app.updater" in passed.stderr) == (0, True), passed
     assert not (federation.directory / "state").exists()

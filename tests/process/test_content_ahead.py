@@ -39,16 +39,16 @@ healthy_s = 0.1
     federation.start_agent(NODES[node], node, "--config", str(directory / "node.toml"))
 
 
-def offer(top: Ctl, directory: Path, version: str) -> str:
+def offer(root: Ctl, directory: Path, version: str) -> str:
     """Publishes a version. Returns the file name of its payload."""
     archive = directory / f"{version}.tar"
     with tarfile.open(archive, "w") as packed:
         entry = tarfile.TarInfo("app")
         entry.size = len(version)
         packed.addfile(entry, io.BytesIO(version.encode()))
-    top("create", "payload", str(archive))
+    root("create", "payload", str(archive))
     kind = ("--kind", "package", "--component", "gateway", "--component-version", version)
-    top("create", "artifact", f"{TOP}/gateway-{version}", *kind, "--payload", str(archive))
+    root("create", "artifact", f"{TOP}/gateway-{version}", *kind, "--payload", str(archive))
     return payload_file_name(sha256_digest(archive.read_bytes()))
 
 

@@ -59,9 +59,9 @@ def test_every_binary_connects_through_a_proxy(tmp_path: Path, monkeypatch: pyte
         at_zone("get", "payload", digest, "--out", str(fetched))
         assert fetched.read_bytes() == sent.read_bytes()
 
-        refused = ctl_at(federation, ROOT, hub, https_proxy=proxy.endpoint).run("get", "nodes")
-        assert "the proxy returned status 407" in " ".join(refused.err.split())
-        assert "the proxy's access rules" in " ".join(refused.err.split())
+        rejection = ctl_at(federation, ROOT, hub, https_proxy=proxy.endpoint).run("get", "nodes")
+        assert "the proxy returned status 407" in " ".join(rejection.err.split())
+        assert "the proxy's access rules" in " ".join(rejection.err.split())
     assert set(proxy.asked) == {hub}
     assert not [log for log in tmp_path.glob("*.log") if "site:secret" in log.read_text()]
 

@@ -36,19 +36,19 @@ LONG_AGO = datetime.now(UTC) - timedelta(days=30)
 
 def run(module: str, *words: object, **environment: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", module, *map(str, words)]
-    ran = forked_programs.run(command, {"PATH": "/usr/bin:/bin", "COLUMNS": "300", **environment})
-    assert "Traceback" not in ran.stderr, ran.stderr
-    return ran
+    result = forked_programs.run(command, {"PATH": "/usr/bin:/bin", "COLUMNS": "300", **environment})
+    assert "Traceback" not in result.stderr, result.stderr
+    return result
 
 
-def report_of(ran: subprocess.CompletedProcess[str]) -> Any:
-    report = json.loads(ran.stdout)
-    assert ran.returncode == (report["first_failure"] is not None), ran
+def report_of(result: subprocess.CompletedProcess[str]) -> Any:
+    report = json.loads(result.stdout)
+    assert result.returncode == (report["first_failure"] is not None), result
     return report
 
 
 def outcomes(report: Any) -> set[tuple[str, str]]:
-    return {(each["step"], each["outcome"]) for each in report["findings"]}
+    return {(finding["step"], finding["outcome"]) for finding in report["findings"]}
 
 
 @dataclass
@@ -88,8 +88,8 @@ class DiagnosedZone:
 
     def wait_for_link(self, state: str) -> None:
         state_dir = self.federation.directory / state
-        ran = run(NODE, "status", "--check", "--wait", "60", "--state-dir", state_dir)
-        assert ran.returncode == 0, ran.stdout
+        result = run(NODE, "status", "--check", "--wait", "60", "--state-dir", state_dir)
+        assert result.returncode == 0, result.stdout
 
     def wait_for_log(self, process: str, text: str) -> None:
         log = self.federation.processes[process].log_path
@@ -107,9 +107,9 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     with LocalFederation(directory, TREE, setup=setup, enrolling=[ZONE]) as federation:
         federation.start_all()
         federation.start_agent(ZONE, "edge-1")
-        made = DiagnosedZone(federation)
-        made.wait_for_link("agent-edge-1")
-        yield made
+        zone = DiagnosedZone(federation)
+        zone.wait_for_link("agent-edge-1")
+        yield zone
 
 
 @contextlib.contextmanager
@@ -136,9 +136,9 @@ def test_every_failure_is_reported_with_a_fix(site: DiagnosedZone, tmp_path: Pat
     # A node.
     named(site.node(tls=tmp_path / "none"), "settings", "identity.pem: No such file", "token")
     named(site.node(f"zone.invalid:{port}"), "name", "failed to resolve zone.invalid", "DNS configuration")
-    refused = site.node(closed)
-    named(refused, "route", "Connection refused", "that the port in")
-    assert {("tls", "untested"), ("identity", "untested")} <= outcomes(refused)
+    rejection = site.node(closed)
+    named(rejection, "route", "Connection refused", "that the port in")
+    assert {("tls", "untested"), ("identity", "untested")} <= outcomes(rejection)
     with behind_firewall() as dropped:
         named(site.node(dropped, "--timeout", "0.3"), "route", "no response within", "firewalls")
     with HttpProxy({"zone.invalid": "127.0.0.1"}, "edge:right") as proxy:
@@ -225,7 +225,7 @@ def test_node_detects_that_its_relay_is_disconnected(site: DiagnosedZone) -> Non
         "state_dir": str(federation.directory / "relay-relay-1"),
     }
     file = federation.directory / "relay.toml"
-    file.write_text("".join(f"{name} = {json.dumps(each)}\n" for name, each in settings.items()))
+    file.write_text("".join(f"{name} = {json.dumps(setting)}\n" for name, setting in settings.items()))
     own = report_of(run(NODE, *DOCTOR, "--config", file))
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
 

@@ -105,9 +105,9 @@ async def test_watch_from_a_compacted_revision_returns_an_error(
         last = await raw.put(b"key", b"3")
         await raw.compact(last.header.revision)
         async with aclosing(raw.watch(b"key", start_revision=first.header.revision)) as watch:
-            with pytest.raises(Compacted) as caught:
+            with pytest.raises(Compacted) as exc_info:
                 await anext(watch)
-        assert caught.value.revision == last.header.revision
+        assert exc_info.value.revision == last.header.revision
 
 
 async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(etcd: EtcdProcess) -> None:
@@ -122,8 +122,8 @@ async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(etcd:
             watching.set()
             await gone.wait()
             async with aclosing(watch(*keys, start_revision=start_revision)) as changes:
-                async for each in changes:
-                    yield each
+                async for change in changes:
+                    yield change
 
         with patch.object(far, "watch", late_watch):
             standby = asyncio.create_task(campaign(far, b"leader", "b", TTL_S))

@@ -176,7 +176,7 @@ class TestEtcdRestore(RestoreContract):
             for _ in range(50):
                 await other_user.put(b"other", b"")
         replicas = [await start("r1"), await start("r2")]
-        await until(lambda: any(each.replica.is_leader for each in replicas), "a leader")
+        await until(lambda: any(replica.replica.is_leader for replica in replicas), "a leader")
 
         await store.restore("snapshot")
 

@@ -45,12 +45,12 @@ def test_failover_from_a_killed_leader_loses_no_acknowledged_writes(federation: 
         before = len(load.acknowledged)
         assert federation.wait_for_leader(DOMAIN) == standby
         wait_until(lambda: len(load.acknowledged) > before + 50, "writes after the take-over")
-    with federation.clients(DOMAIN, standby) as survivor, federation.clients("global") as top:
+    with federation.clients(DOMAIN, standby) as survivor, federation.clients("global") as root:
         stored = all_policies(survivor, DOMAIN)
         assert sorted(stored) == sorted(set(stored))
         assert set(load.acknowledged) <= set(stored)
         # Both are read each time: the new leader still writes events of its own, such as the state of its link.
-        wait_until(lambda: _same(top.streams(DOMAIN), survivor.streams(DOMAIN)), "the same streams at the top")
+        wait_until(lambda: _same(root.streams(DOMAIN), survivor.streams(DOMAIN)), "the same streams at the top")
 
 
 def _same(above: dict[tuple[str, str], tuple[int, str]], below: dict[tuple[str, str], tuple[int, str]]) -> bool:
@@ -71,10 +71,10 @@ def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(federation: 
         _ping(at_new)
         federation.processes[f"{DOMAIN}/r{old}"].resume()
         for number in range(20):
-            with pytest.raises(grpc.RpcError) as refused:
+            with pytest.raises(grpc.RpcError) as exc_info:
                 at_old.create_policy(DOMAIN, f"by-the-old-leader-{number}", "v1")
-            assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-            assert error_reason(refused.value) in ("NOT_LEADER", "OUTCOME_UNKNOWN")
+            assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE
+            assert error_reason(exc_info.value) in ("NOT_LEADER", "OUTCOME_UNKNOWN")
         _ping(at_new)
         assert not [p for p in all_policies(at_new, DOMAIN) if p.startswith("by-the-old-leader")]
         wait_until(
@@ -102,7 +102,7 @@ def _ping(client: Clients) -> None:
     watch = command_pb2.WatchDeliveriesRequest(name=issued.name)
     for _ in client.stub.WatchDeliveries(watch, timeout=DEADLINE_S):
         pass
-    states = [each.state for each in client.deliveries(issued.name)]
+    states = [delivery.state for delivery in client.deliveries(issued.name)]
     assert states == [command_pb2.DELIVERY_STATE_SUCCEEDED]
 
 
@@ -112,9 +112,9 @@ def test_standby_serves_reads_and_refers_writers_to_the_leader(federation: Local
         at_standby.wait_until_connected()
         at_leader.create_policy(DOMAIN, "read-at-the-standby", "v1")
         at_standby.wait_for_policy(DOMAIN, "read-at-the-standby", "v1")
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as exc_info:
             at_standby.create_policy(DOMAIN, "written-at-the-standby", "v1")
-        assert error_reason(refused.value) == "NOT_LEADER"
+        assert error_reason(exc_info.value) == "NOT_LEADER"
         request = controller_pb2.GetStatusRequest()
         status = at_standby.stub.GetStatus(request, timeout=DEADLINE_S)
         assert not status.leader

@@ -83,7 +83,7 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
         call = renewal_pb2_grpc.RenewalServiceStub(channel).RenewCertificate.future(asked, DEADLINE_S)
         if call.code() is grpc.StatusCode.UNAVAILABLE and "PKCS#11" in call.details():
             return False
-        chain = [parse_der(each) for each in call.result().issued.certificates]
+        chain = [parse_der(certificate) for certificate in call.result().issued.certificates]
     return verify_chain(chain, own.roots, datetime.now(UTC)).identity == own.identity
 
 
@@ -136,7 +136,7 @@ def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation
         controller.process.terminate()
         assert controller.process.wait(DEADLINE_S) == 0
 
-    for_backups = [each.path for each in list_referenced_files(load_config(settings))]
+    for_backups = [file.path for file in list_referenced_files(load_config(settings))]
     for path in filter(Path.is_file, (*for_backups, *federation.host_dir("global").rglob("*"), controller.log_path)):
         assert PIN.encode() not in path.read_bytes(), path
 
@@ -158,5 +158,5 @@ def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         keys = ("--old-key", offline / "root-key.pem", "--new-key", str(hsm.uri("signer")))
         files = ("--genesis", tmp_path / "etc/global-genesis.bin", "--out", tmp_path / "chain")
         ctl("pki", "root", "rotate", *keys, *files)
-    private = [each.name for each in tmp_path.rglob("*.pem") if b"PRIVATE" in each.read_bytes()]
+    private = [path.name for path in tmp_path.rglob("*.pem") if b"PRIVATE" in path.read_bytes()]
     assert private == ["identity.pem"]

@@ -47,7 +47,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
 
     def outside() -> set[str]:
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
-        return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
+        return {drifted["value"] for drifted in drift.get("policyDrift", {}).get("values", ())}
 
     def read_compliance() -> str:
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]

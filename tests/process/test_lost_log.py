@@ -64,10 +64,10 @@ def controller(federation: LocalFederation, *arguments: str) -> subprocess.Compl
 
 def expect_startup_failure(federation: LocalFederation, *options: str) -> str:
     """Starts the root's controller, which must refuse. Returns the id of the log that it misses."""
-    ran = controller(federation, "run", *options)
-    assert ran.returncode == 1, ran
-    assert "souverix-controller restore" in ran.stderr
-    (log_id,) = re.findall(r"--abandon-log (\w+)", ran.stderr)
+    result = controller(federation, "run", *options)
+    assert result.returncode == 1, result
+    assert "souverix-controller restore" in result.stderr
+    (log_id,) = re.findall(r"--abandon-log (\w+)", result.stderr)
     return str(log_id)
 
 

@@ -76,9 +76,9 @@ class MtlsFederation:
 
     def refused(self, tls: ClientTls | None) -> grpc.RpcError:
         """How a call to the zone's controller fails."""
-        with Clients(self.federation.address(ZONE), tls) as clients, pytest.raises(grpc.RpcError) as refusal:
+        with Clients(self.federation.address(ZONE), tls) as clients, pytest.raises(grpc.RpcError) as exc_info:
             clients.stub.GetStatus(STATUS, timeout=DEADLINE_S)
-        return refusal.value
+        return exc_info.value
 
 
 @pytest.fixture(scope="module")
@@ -126,9 +126,9 @@ def test_writer_identity_comes_from_the_certificate_and_not_metadata(mtls: MtlsF
 
 def test_user_without_a_role_is_denied_and_audited(mtls: MtlsFederation) -> None:
     stranger = mtls.federation.client_tls(ZONE, "stranger")
-    refusal = mtls.refused(stranger)
-    assert refusal.code() is grpc.StatusCode.PERMISSION_DENIED
-    assert "user:stranger has no role" in str(refusal.details())
+    rejection = mtls.refused(stranger)
+    assert rejection.code() is grpc.StatusCode.PERMISSION_DENIED
+    assert "user:stranger has no role" in str(rejection.details())
 
 
 def test_rejection_is_audited_with_the_certificate_identity(mtls: MtlsFederation) -> None:
@@ -151,9 +151,9 @@ def test_cli_authenticates_with_its_certificate(mtls: MtlsFederation) -> None:
     right = ["--server-name", get_domain_dns_name((ROOT, REGION), TRUST_DOMAIN)]
     wrong = ["--server-name", get_domain_dns_name((ROOT,), TRUST_DOMAIN)]
     for more, code in (([], 0), (right, 0), (wrong, 6)):
-        ran = forked_programs.run([*command, *more])
-        assert ran.returncode == code, ran.stderr
-        assert (f"{REGION}-control" in ran.stdout) is (code == 0)
+        result = forked_programs.run([*command, *more])
+        assert result.returncode == code, result.stderr
+        assert (f"{REGION}-control" in result.stdout) is (code == 0)
 
 
 def test_client_without_a_valid_certificate_is_rejected(mtls: MtlsFederation, tmp_path: Path) -> None:
@@ -169,8 +169,8 @@ def test_client_without_a_valid_certificate_is_rejected(mtls: MtlsFederation, tm
     now, minute = datetime.now(UTC), timedelta(minutes=1)
     for name, begins in (("past", now - 2 * minute), ("future", now + 60 * minute)):
         certificates.issue(ZONE, Kind.USER, name, at=begins, lifetime=minute)
-        refusal = mtls.refused(certificates.client_tls(ZONE, name))
-        assert refusal.code() is grpc.StatusCode.UNAVAILABLE, name
+        rejection = mtls.refused(certificates.client_tls(ZONE, name))
+        assert rejection.code() is grpc.StatusCode.UNAVAILABLE, name
 
 
 def issue_client_tls(directory: Path, authority: IssuingCa, name: str = "admin") -> ClientTls:
@@ -190,9 +190,9 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(mtls: MtlsFederation, tmp
     lost = read_ca(certificates.authority(SIBLING), None, now)
     false = issue_client_tls(tmp_path / "false", create_child_ca(lost, ZONE, now))
     at_the_zone = ClientTls(false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem)
-    refusal = mtls.refused(at_the_zone)
-    assert refusal.code() is grpc.StatusCode.UNAUTHENTICATED
-    assert error_reason(refusal) == "CERTIFICATE_ISSUER_UNKNOWN"
+    rejection = mtls.refused(at_the_zone)
+    assert rejection.code() is grpc.StatusCode.UNAUTHENTICATED
+    assert error_reason(rejection) == "CERTIFICATE_ISSUER_UNKNOWN"
     entries = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=100)
 
     def reasons() -> set[str]:

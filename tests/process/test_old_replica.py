@@ -68,8 +68,8 @@ class ReplicaClient:
     async def until_health(self, status: int) -> None:
         """Waits until it says so of all services together."""
         watch = self._health.Watch(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
-        async for told in watch:
-            if told.status == status:
+        async for update in watch:
+            if update.status == status:
                 break
         watch.cancel()
 
@@ -141,9 +141,9 @@ async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
                 domain_pb2.GetDomainRequest(name="domains/global"), timeout=DEADLINE_S
             )
             assert domain.domain.as_of_time.ToMilliseconds() / 1000 < written_s
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as exc_info:
                 await standby.read(CURRENT)
-            assert error_reason(refused.value) == "NOT_CURRENT"
+            assert error_reason(exc_info.value) == "NOT_CURRENT"
             with pytest.raises(grpc.aio.AioRpcError) as ended:
                 await to_the_end(watch)
             assert error_reason(ended.value) == "NOT_CURRENT"

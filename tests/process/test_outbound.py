@@ -52,7 +52,7 @@ class OutboundHarness:
 
     def audited(self) -> set[str]:
         """The resources of the writes that the SIEM knows."""
-        return {each["record"].get("resource", "") for each in self.siem.entries()}
+        return {entry["record"].get("resource", "") for entry in self.siem.entries()}
 
 
 @pytest.fixture

@@ -106,10 +106,10 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tree]:
         with federation:
             federation.start_all()
             with (
-                Clients(federation.address(ROOT), federation.client_tls(ROOT)) as top,
+                Clients(federation.address(ROOT), federation.client_tls(ROOT)) as root,
                 Clients(federation.address(ZONE), federation.client_tls(ZONE)) as zone,
             ):
-                yield Tree(federation, link, top, zone)
+                yield Tree(federation, link, root, zone)
 
 
 def test_concurrent_node_downloads_share_one_upstream_transfer(tree: Tree) -> None:
@@ -147,20 +147,20 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
         relay = tree.federation.relay_address("relay-2")
         wait_until(lambda: accepts_connections(int(relay.rpartition(":")[2])), "the relay")
         tree.fetch(old, "d1", "d2", server=relay)
-        before = [each.reply_bytes for each in (tree.link, link)]
+        before = [proxy.reply_bytes for proxy in (tree.link, link)]
         tree.fetch(new, "d1", "d2", server=relay)
         tree.fetch(newest, "without-a-base", server=relay)
-        for each, before_bytes in zip((tree.link, link), before, strict=True):
-            assert each.reply_bytes - before_bytes < len(release(0)) / 4
+        for proxy, before_bytes in zip((tree.link, link), before, strict=True):
+            assert proxy.reply_bytes - before_bytes < len(release(0)) / 4
 
 
 def test_killed_zone_resumes_its_download(tree: Tree) -> None:
     digest = tree.upload()
     tree.link.slow(8 * MIB)
-    asking = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
+    download = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
     wait_until(lambda: tree.stored_bytes(digest) > SIZE_BYTES // 2, "half of the payload")
     tree.restart_zone()
-    asking.cancel()
+    download.cancel()
     tree.link.heal()
     stored_bytes, before_bytes = tree.stored_bytes(digest), tree.link.reply_bytes
     assert stored_bytes > SIZE_BYTES // 2

@@ -83,7 +83,7 @@ class PinnedSignerSite:
 
     def update_states(self) -> list[str]:
         state = self.zone("get", "node", NODE, "-o", "json").json["node"]["actualState"]
-        return [each["state"] for each in state["components"][0].get("updates", [])]
+        return [update["state"] for update in state["components"][0].get("updates", [])]
 
     def await_refusal(self, version: str, cause: str) -> None:
         item = f"the node rejected app {version}: {cause}"
@@ -152,8 +152,8 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSi
     site.zone("set", "desired-state", NODE, "--version", "app=3")
     site.start_agent()
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
-    shown = site.top("describe", "node", NODE).out
-    assert "statement by build, counter 3" in shown
+    output = site.top("describe", "node", NODE).out
+    assert "statement by build, counter 3" in output
     with open_user_console(site.top) as person:
         assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
 
@@ -260,4 +260,4 @@ def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: 
     site.lie("6", unsigned)
     site.await_refusal("6", "the release is not signed")
     assert not marker.exists()
-    assert [each.read_text() for each in file.parent.iterdir()] == ["name a at oslo"]
+    assert [path.read_text() for path in file.parent.iterdir()] == ["name a at oslo"]

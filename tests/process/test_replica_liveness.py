@@ -39,7 +39,7 @@ def _expect(client: Client, summary: str, items: list[str] | None = None) -> Non
             raise AssertionError(error) from error
         assert format_availability(replicas).startswith(summary)
         if items is not None:
-            assert sorted(each.title for each in queue if each.title.endswith(" is down")) == items
+            assert sorted(item.title for item in queue if item.title.endswith(" is down")) == items
 
 
 def _etcd_child_of(pid: int) -> int:

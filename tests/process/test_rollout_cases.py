@@ -114,9 +114,9 @@ def test_an_aborted_revision_cannot_be_resumed(site: AgentSite) -> None:
     set_door(site, node, "shut")
     rollout = site.roll_out("app", *TO_2, *IF_OPEN)
     rollout.do("abort")
-    refusal = site.ctl.run("rollout", "resume", rollout.name)
-    assert refusal.code
-    assert "abort" in refusal.err
+    rejection = site.ctl.run("rollout", "resume", rollout.name)
+    assert rejection.code
+    assert "abort" in rejection.err
 
     set_door(site, node, "open")
     site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=1)
@@ -323,11 +323,11 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: AgentSite)
 
     def good() -> tuple[list[str], bool]:
         found = site.ctl("get", "node", node.id, "-o", "json").json["node"]["lastKnownGood"]
-        return [each["version"] for each in found["components"]], found.get("isLastReport", False)
+        return [component["version"] for component in found["components"]], found.get("isLastReport", False)
 
     def states(kind: str) -> list[str]:
         reply = site.ctl("get", "events", "--domain", site.domain, "--kind", kind, "-o", "json")
-        return [each["state"] for each in reversed(reply.json["events"])]
+        return [event["state"] for event in reversed(reply.json["events"])]
 
     site.roll_out("app", *TO_2).reaches("COMPLETED", succeeded=1)
 

@@ -49,7 +49,7 @@ class RelayedSite:
         return self.federation.certificates.issue(ZONE, kind, name, at=begun, lifetime=DAY)
 
     def start_relay(self, *options: str, tls: Path | None = None) -> None:
-        listeners = ",".join(each.endpoint for each in self.listeners)
+        listeners = ",".join(listener.endpoint for listener in self.listeners)
         options += ("--enrollment", listeners, "--enrollment-listen", self.enrollment)
         self.federation.start_relay(ZONE, RELAY, *options, server=self.uplink.endpoint, tls=tls)
         wait_until(lambda: accepts_connections(self.port), "the relay listening")

@@ -63,8 +63,8 @@ def holds(store: Path, subjects: int) -> bool:
 def find_log_lines(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
     """The lines of a log message, of all starts."""
     lines = federation.processes[f"{DOMAIN}/r1"].log_path.read_text().splitlines()
-    said = [json.loads(line) for line in lines if line.startswith("{")]
-    return [line for line in said if line["message"] == message]
+    entries = [json.loads(line) for line in lines if line.startswith("{")]
+    return [line for line in entries if line["message"] == message]
 
 
 def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFederation) -> None:

@@ -62,7 +62,7 @@ class Garden:
 
     def write_log(self, *lines: str) -> None:
         """Writes a log that is too long, with all secrets so far, and others that only their form gives away."""
-        known = [f"leaked {each} here" for each in self._planted]
+        known = [f"leaked {secret} here" for secret in self._planted]
         unknown = [
             f"token {ROOT}.0a1b.{self.plant(secrets.token_hex(32))}.Q2hh",
             f"authorization: Bearer {self.plant()}",
@@ -78,15 +78,15 @@ class Garden:
         """Makes a bundle, sees that it is private and has no secret, and returns its files."""
         out = self.directory / f"{secrets.token_hex(4)}.tar.gz"
         command = [sys.executable, "-m", module, "support-bundle", "--out", out, *words]
-        ran = forked_programs.run([*map(str, command)], self._environment)
-        assert (ran.returncode, ran.stdout.strip()) == (0, str(out)), ran
+        result = forked_programs.run([*map(str, command)], self._environment)
+        assert (result.returncode, result.stdout.strip()) == (0, str(out)), result
         assert stat.S_IMODE(out.stat().st_mode) == 0o600
         with tarfile.open(out) as tar:
-            assert all(each.size <= MAX_LOG_BYTES for each in tar)
+            assert all(member.size <= MAX_LOG_BYTES for member in tar)
             files = {
-                each.name.partition("/")[2]: content.read().decode()
-                for each in tar
-                if (content := tar.extractfile(each))
+                member.name.partition("/")[2]: content.read().decode()
+                for member in tar
+                if (content := tar.extractfile(member))
             }
         assert not [(n, s) for n, text in files.items() for s in self._planted if s in text]
         assert "grpcio" in json.loads(files["versions.json"])["packages"]

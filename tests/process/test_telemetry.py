@@ -39,14 +39,14 @@ class TelemetryHarness:
     def ctl(self, *arguments: str) -> tuple[str, str]:
         """Runs the command line against the region in a new trace: its output, and the trace's id."""
         done = Ctl.at(self.federation, ROOT)(*arguments, "--traceparent", "new", "-o", "json")
-        (line,) = [each for each in done.err.splitlines() if each.startswith("trace ")]
+        (line,) = [other_line for other_line in done.err.splitlines() if other_line.startswith("trace ")]
         return done.out, line.removeprefix("trace ")
 
     def wait_for_spans(self, trace_id: str, names: set[str]) -> list[SeenSpan]:
         """The spans of a trace, once these have come."""
 
         def missing() -> set[str]:
-            return names - {each.name for each in self.receiver.spans(trace_id)}
+            return names - {span.name for span in self.receiver.spans(trace_id)}
 
         wait_until(lambda: not missing(), f"spans {names} of trace {trace_id}")
         return self.receiver.spans(trace_id)
@@ -67,9 +67,9 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TelemetryHarne
                 )
             federation.start_all()
             federation.start_agent(ZONE, NODE, *_agent_options(federation, receiver))
-            told = TelemetryHarness(federation, link, receiver, port)
-            wait_until(lambda: NODE in _nodes(told), f"{NODE} known to {ROOT}")
-            yield told
+            harness = TelemetryHarness(federation, link, receiver, port)
+            wait_until(lambda: NODE in _nodes(harness), f"{NODE} known to {ROOT}")
+            yield harness
 
 
 def _agent_options(federation: LocalFederation, receiver: OtlpReceiver) -> list[str]:
@@ -108,7 +108,7 @@ def test_command_has_a_single_trace_from_cli_to_node_and_back(harness: Telemetry
     endpoint = f"http://{harness.receiver.address}"
     _, trace_id = harness.ctl("command", "ping", NODE, "--wait", "--otlp-endpoint", endpoint)
     spans = harness.wait_for_spans(trace_id, {run} | WAY | WAY_BACK)
-    services = {(each.name, each.service, each.instance) for each in spans}
+    services = {(span.name, span.service, span.instance) for span in spans}
     assert (ISSUE, "souverix-controller", f"{ROOT}-control/r1") in services
     assert ("command.send", "souverix-controller", f"{ZONE}-control/r1") in services
     assert ("command.run", "souverix-node", NODE) in services
@@ -118,22 +118,22 @@ def test_command_has_a_single_trace_from_cli_to_node_and_back(harness: Telemetry
     assert _below(spans, "command.run")("command.send")
     assert _below(spans, "command.send")(ISSUE)
     assert _below(spans, ISSUE)(run)
-    assert [each.parent_id for each in spans if each.service == "souverixctl"] == [""]
+    assert [span.parent_id for span in spans if span.service == "souverixctl"] == [""]
 
 
 def test_command_issued_during_a_partition_has_a_single_trace(harness: TelemetryHarness) -> None:
     harness.link.cut()
     issued, trace_id = harness.ctl("command", "ping", NODE, "--ttl", "10m")
     harness.wait_for_spans(trace_id, WAY)
-    assert not {each.name for each in harness.receiver.spans(trace_id)} & WAY_BACK
+    assert not {span.name for span in harness.receiver.spans(trace_id)} & WAY_BACK
     harness.link.heal()
     spans = harness.wait_for_spans(trace_id, WAY_BACK)
     assert _below(spans, "command.answer")(ISSUE)
     command_id = json.loads(issued)["command"]["id"]
-    way_back = [each for each in spans if each.name in WAY_BACK]
-    assert {each.attributes["souverix.command.id"] for each in way_back} == {command_id}
+    way_back = [span for span in spans if span.name in WAY_BACK]
+    assert {span.attributes["souverix.command.id"] for span in way_back} == {command_id}
     # A command is sent again if its answer is late. But it runs once, and has one outcome.
-    names = [each.name for each in way_back]
+    names = [span.name for span in way_back]
     assert (names.count("command.run"), names.count("command.outcome")) == (1, 1)
 
 
@@ -143,14 +143,14 @@ def test_forwarded_write_has_a_single_trace(harness: TelemetryHarness) -> None:
         return harness.ctl("create", "policy", f"{ZONE}/{name}", "--policy-version", "v1")[1]
 
     spans = harness.wait_for_spans(attempt(), {"write.forward", "sync.forward", "log.append"})
-    (served,) = [each for each in spans if each.name == "sync.forward"]
+    (served,) = [span for span in spans if span.name == "sync.forward"]
     assert served.instance == f"{ZONE}-control/r1"
     assert _below(spans, "sync.forward")("write.forward")
 
 
 def test_sync_session_traces_its_phases_and_received_data(harness: TelemetryHarness) -> None:
     def told_names() -> set[str]:
-        return {each.name for each in harness.receiver.spans()}
+        return {span.name for span in harness.receiver.spans()}
 
     wait_until(lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= told_names(), "spans of a sync session")
 
@@ -159,9 +159,9 @@ def test_log_lines_include_the_trace_id(harness: TelemetryHarness) -> None:
     log = Path(harness.federation.processes[f"agent/{NODE}"].log_path)
     _, trace_id = harness.ctl("command", "refresh-inventory", NODE, "--wait")
     harness.wait_for_spans(trace_id, {"command.run"})
-    lines = [each for each in log.read_text().splitlines() if f"trace_id={trace_id}" in each]
+    lines = [line for line in log.read_text().splitlines() if f"trace_id={trace_id}" in line]
     assert lines
-    assert all("span_id=" in each for each in lines)
+    assert all("span_id=" in line for line in lines)
 
 
 def test_metrics_reach_the_receiver(harness: TelemetryHarness) -> None:

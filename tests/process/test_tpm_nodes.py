@@ -67,9 +67,9 @@ class Machine:
         return [*PROGRAM, verb, *map(str, (*files, *options))]
 
     def join(self, *options: str | Path, code: int = 0) -> str:
-        ran = forked_programs.run(self.command("join", "--no-start", *options))
-        assert ran.returncode == code, ran
-        return ran.stdout + ran.stderr
+        result = forked_programs.run(self.command("join", "--no-start", *options))
+        assert result.returncode == code, result
+        return result.stdout + result.stderr
 
     def line(self, device: Path, link: str = "", enrollment: str = "") -> list[str]:
         """The options with which a new machine joins."""

@@ -68,7 +68,7 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
     def updates() -> list[str]:
         """The record omits fields that have their default value."""
         record = json.loads((state / "components/app/record.json").read_text())
-        return [each.get("state", "") for each in (record.get("update"), *record.get("history", ())) if each]
+        return [update.get("state", "") for update in (record.get("update"), *record.get("history", ())) if update]
 
     def switch_off() -> None:
         agent.stop()
@@ -95,8 +95,8 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         ctl("create", "policy", f"{ZONE}/base", "-f", str(policy), *secret("app:c", "shared"))
         arrives(document, "own")
         wait_until(lambda: updates() == ["SUCCEEDED"], "the component is updated")
-        told = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
-        assert told.out.count("[secret]") == 3
+        result = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
+        assert result.out.count("[secret]") == 3
         directory, output = (app / "validated-on").read_text().splitlines()
         assert Path(directory).is_relative_to(tmpfs)
         assert output.startswith("/memfd:")

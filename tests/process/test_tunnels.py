@@ -95,7 +95,7 @@ class TunnelSite:
     def following(self, node: str, user: str, *frames: Any) -> Iterator[Iterator[Any]]:
         """Yields the replies to a client of a log that sends only these frames."""
         first = ReadLogsRequest(node=node, logs={"component": "app", "follow": True})
-        requests = [first, *(ReadLogsRequest(frame=each) for each in frames)]
+        requests = [first, *(ReadLogsRequest(frame=frame) for frame in frames)]
         done: Any = threading.Event()
         with user_client(self.federation, user=user) as client:
             try:
@@ -108,7 +108,7 @@ class TunnelSite:
     def ends(self, at: str, user: str) -> list[audit_pb2.AuditRecord]:
         request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, principal=f"user:{user}", reason="TUNNEL_CLOSED")
         with user_client(self.federation, at) as client:
-            return [each.record for each in client.call(request).entries if each.controller.startswith(at)]
+            return [entry.record for entry in client.call(request).entries if entry.controller.startswith(at)]
 
 
 def wait_for_text(program: Any, text: str) -> None:
@@ -136,17 +136,17 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TunnelSite]:
             "tunnels.logs.app": str(directory / "app.log"),
             "tunnels.logs.gone": str(directory / "gone.log"),
         }
-        made = TunnelSite(federation, settings, directory / "app.log")
-        made.log.touch()
+        site = TunnelSite(federation, settings, directory / "app.log")
+        site.log.touch()
         federation.start_all()
         federation.start_relay(ZONE, RELAY)
         grant_tunnel_roles(federation, "alice")
-        made.add("n1")
+        site.add("n1")
         threading.Thread(target=echo.serve_forever).start()
-        yield made
+        yield site
         echo.shutdown()
-        for each in federation.processes.values():
-            assert "Traceback" not in each.log_path.read_text(), each.log_path
+        for process in federation.processes.values():
+            assert "Traceback" not in process.log_path.read_text(), process.log_path
 
 
 def test_ssh_from_global_reaches_sshd_behind_a_relay(site: TunnelSite, tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: TunnelSi
     assert (done.returncode, done.stdout == content + b"bye", done.stderr) == (0, True, b"")
 
     def ends(at: str) -> list[audit_pb2.AuditRecord]:
-        return [each for each in site.ends(at, "alice") if each.justification == "ticket 7"]
+        return [record for record in site.ends(at, "alice") if record.justification == "ticket 7"]
 
     for at in (ROOT, ZONE):
         (end,) = wait_until(partial(ends, at), f"the audit entry at {at}")
@@ -252,7 +252,7 @@ def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: TunnelSite) -> None:
         lambda: len(site.ends(ZONE, "dave")) == len(site.ends(ROOT, "dave")) == MAX_TUNNELS_PER_CALLER_AND_NODE,
         "the ends",
     )
-    assert all(each.message.endswith("the caller disconnected") for each in site.ends(ROOT, "dave"))
+    assert all(record.message.endswith("the caller disconnected") for record in site.ends(ROOT, "dave"))
     site.ctl("logs n1 app", user="dave")
 
 
@@ -316,7 +316,7 @@ def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: Tunnel
     site.log.write_text("a line of the log\n" * 1_000_000)
     grant = {"grant": {"total_bytes": 2**60, "chunk_bytes": MIB}}
     with site.following("n1", "carol", grant) as replies:
-        next(each for each in replies if each.frame.data)
+        next(reply for reply in replies if reply.frame.data)
         site.admin(f"pki revoke user:carol --domain {ROOT} --reason left", ROOT)
         wait_until(lambda: site.ends(ROOT, "carol") and site.ends(ZONE, "carol"), "the ends")
         wait_until(lambda: subprocess.run(["pgrep", "-f", site.log], check=False).returncode, "the reader's end")

@@ -120,19 +120,19 @@ UPDATER = '#!/bin/sh\n"$SOUVERIX_UPDATERS/files" "$@" || exit\necho value.end=20
 
 def declared_in(descriptor: Any) -> Iterator[str]:
     """Yields the fields of a message and of all within it, such as "Node.id"."""
-    for each in descriptor.fields:
+    for field in descriptor.fields:
         if not descriptor.GetOptions().map_entry:
-            yield f"{descriptor.name}.{each.name}"
-        if each.message_type and each.message_type.full_name.startswith("souverix."):
-            yield from declared_in(each.message_type)
+            yield f"{descriptor.name}.{field.name}"
+        if field.message_type and field.message_type.full_name.startswith("souverix."):
+            yield from declared_in(field.message_type)
 
 
 def filled_in(message: Any) -> Iterator[str]:
     """Yields those of them that are set."""
-    for each, value in message.ListFields():
-        yield f"{message.DESCRIPTOR.name}.{each.name}"
-        is_map = each.message_type and each.message_type.GetOptions().map_entry
-        for part in value.values() if is_map else value if each.is_repeated else [value]:
+    for field, value in message.ListFields():
+        yield f"{message.DESCRIPTOR.name}.{field.name}"
+        is_map = field.message_type and field.message_type.GetOptions().map_entry
+        for part in value.values() if is_map else value if field.is_repeated else [value]:
             if type(part).__module__.startswith("souverix."):
                 yield from filled_in(part)
 
@@ -213,8 +213,8 @@ class TwinObserver:
 def life(tmp_path: Path) -> Iterator[TwinObserver]:
     with linked_zone(tmp_path, TOP, ZONE, "connectivity.autonomous_after_s = 1.0") as (link, lab):
         lab.start_relay(ZONE, RELAY, "--report-interval", "1", "--max-report-age", "1")
-        with lab.clients(TOP) as top, lab.clients(ZONE) as zone:
-            yield TwinObserver(lab, {TOP: top, ZONE: zone}, link)
+        with lab.clients(TOP) as root, lab.clients(ZONE) as zone:
+            yield TwinObserver(lab, {TOP: root, ZONE: zone}, link)
 
 
 def enroll(life: TwinObserver) -> None:
@@ -264,7 +264,7 @@ def update(life: TwinObserver) -> None:
     life.ctl(f"command apply-desired {NODE} --wait")
     life.shows("ActualState.policy_version KnownGoodComponent.config_hash KnownGoodState.is_last_report")
     twin = life.shows("OsImage.sbom_ref ContainerImage.sbom_hash SbomLineageEntry.provenance")
-    assert ("app", "2") in {(each.component, each.version) for each in twin.trust.sbom_lineage}
+    assert ("app", "2") in {(entry.component, entry.version) for entry in twin.trust.sbom_lineage}
     wait_until(lambda: " AFFECTED " in life.ctl("get affected-nodes logger <2.17", TOP), "the SBOM")
 
 

@@ -66,9 +66,9 @@ def as_person(token: str) -> Metadata:
 
 
 def expect_rpc_error(call: Callable[[], Any]) -> grpc.RpcError:
-    with pytest.raises(grpc.RpcError) as refusal:
+    with pytest.raises(grpc.RpcError) as exc_info:
         call()
-    return refusal.value
+    return exc_info.value
 
 
 @pytest.fixture(scope="module")
@@ -133,12 +133,12 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(harness: OidcFede
         "TOKEN_ALGORITHM_UNSUPPORTED": "eyJhbGciOiJub25lIn0.e30.",
     }
     for reason, token in bad.items():
-        refusal = expect_rpc_error(
+        rejection = expect_rpc_error(
             lambda token=token: harness.root.stub.WhoAmI(  # type: ignore[misc]
                 WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)
             )
         )
-        assert (refusal.code(), error_reason(refusal)) == (grpc.StatusCode.UNAUTHENTICATED, reason)
+        assert (rejection.code(), error_reason(rejection)) == (grpc.StatusCode.UNAUTHENTICATED, reason)
     assert error_reason(expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI))) == "TOKEN_MISSING"
 
     def audited() -> set[str]:
@@ -155,8 +155,10 @@ def test_invalid_tokens_are_rejected_with_a_reason_and_audited(harness: OidcFede
 
 def test_oversized_token_is_rejected(harness: OidcFederation) -> None:
     token = harness.provider.token(filling="x" * 64 * 1024)
-    refusal = expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token)))
-    assert refusal.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
+    rejection = expect_rpc_error(
+        lambda: harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
+    )
+    assert rejection.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
     good = as_person(harness.provider.token())
     assert harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=good)
 
@@ -164,28 +166,28 @@ def test_oversized_token_is_rejected(harness: OidcFederation) -> None:
 def test_denial_identifies_the_user_without_a_role(harness: OidcFederation) -> None:
     token = harness.provider.token("mallory", groups=[])
     request = policy_pb2.ListPoliciesRequest(domain=ROOT)
-    refusal = expect_rpc_error(
+    rejection = expect_rpc_error(
         lambda: harness.root.stub.ListPolicies(request, timeout=DEADLINE_S, metadata=as_person(token))
     )
-    assert error_reason(refusal) == "ACCESS_DENIED"
-    assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(refusal.details())
+    assert error_reason(rejection) == "ACCESS_DENIED"
+    assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(rejection.details())
 
 
 def test_each_listener_accepts_only_its_own_credential_type(harness: OidcFederation) -> None:
     """A token is not taken where certificates are, nor streams of machines where people call."""
     token = as_person(harness.provider.token())
-    refusal = expect_rpc_error(lambda: harness.admin.stub.WhoAmI(WHOAMI, metadata=token))
-    assert error_reason(refusal) == "TOKEN_NOT_ACCEPTED"
+    rejection = expect_rpc_error(lambda: harness.admin.stub.WhoAmI(WHOAMI, metadata=token))
+    assert error_reason(rejection) == "TOKEN_NOT_ACCEPTED"
     federation = harness.federation
     with Clients(harness.addresses[ROOT], federation.client_tls(ROOT)) as with_certificate:
-        refusal = expect_rpc_error(lambda: with_certificate.stub.WhoAmI(WHOAMI))
-    assert error_reason(refusal) == "TOKEN_MISSING", "a certificate that nobody asked for is no name"
+        rejection = expect_rpc_error(lambda: with_certificate.stub.WhoAmI(WHOAMI))
+    assert error_reason(rejection) == "TOKEN_MISSING", "a certificate that nobody asked for is no name"
     with grpc.secure_channel(
         harness.addresses[ROOT], ClientTls(harness.roots.read_bytes(), None).channel_credentials()
     ) as channel:
         stream: Any = channel.stream_stream("/souverix.internal.v1.SyncService/Connect")
-        refusal = expect_rpc_error(lambda: next(stream(iter([b""]), metadata=token)))
-    assert refusal.code() is grpc.StatusCode.UNIMPLEMENTED
+        rejection = expect_rpc_error(lambda: next(stream(iter([b""]), metadata=token)))
+    assert rejection.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
 def test_forwarded_write_preserves_user_and_groups_within_the_zone(harness: OidcFederation) -> None:
@@ -213,8 +215,8 @@ def test_watch_is_closed_when_its_token_expires(harness: OidcFederation) -> None
     token = as_person(harness.provider.token(lifetime=timedelta(seconds=3)))
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
     watch = harness.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
-    refusal = expect_rpc_error(lambda: list(watch))
-    assert error_reason(refusal) == "TOKEN_EXPIRED"
+    rejection = expect_rpc_error(lambda: list(watch))
+    assert error_reason(rejection) == "TOKEN_EXPIRED"
 
 
 def test_souverixctl_rereads_the_token_file_for_each_request(harness: OidcFederation, tmp_path: Path) -> None:
@@ -239,7 +241,7 @@ def test_replacing_a_key_closes_its_watches_and_rejects_its_tokens(harness: Oidc
     del harness.provider.keys["k1"]
     harness.replace_keys()
     assert error_reason(expect_rpc_error(lambda: list(watch))) == "TOKEN_KEY_UNKNOWN"
-    refusal = expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI, metadata=token))
-    assert error_reason(refusal) == "TOKEN_KEY_UNKNOWN"
+    rejection = expect_rpc_error(lambda: harness.root.stub.WhoAmI(WHOAMI, metadata=token))
+    assert error_reason(rejection) == "TOKEN_KEY_UNKNOWN"
     fresh = as_person(harness.provider.token(key_id="k2"))
     assert harness.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=fresh)

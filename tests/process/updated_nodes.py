@@ -50,7 +50,7 @@ class Rollout:
 
     def revisions(self) -> list[str]:
         """The revision IDs, newest first."""
-        return [each["id"] for each in json.loads(self.do("history", "-o", "json"))["revisions"]]
+        return [revision["id"] for revision in json.loads(self.do("history", "-o", "json"))["revisions"]]
 
     def status(self) -> tuple[str, dict[str, int]]:
         """The state, and the numbers of nodes in all waves."""
@@ -73,9 +73,9 @@ class Rollout:
         def check() -> dict[str, str]:
             shown = json.loads(self.do("status", "-o", "json"))
             found = shown.get("nodes", [])
-            states = {each["node"]: each["state"] for each in found}
+            states = {node["node"]: node["state"] for node in found}
             assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
-            return {each["node"]: each.get("reason", "") for each in found}
+            return {node["node"]: node.get("reason", "") for node in found}
 
         return eventually(check)
 
@@ -165,7 +165,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
         query = ("get", "nodes", "--domain", self.domain, "--filter", node_filter, "-o", "json")
         ids = {node.id for node in nodes}
         wait_until(
-            lambda: {each["id"] for each in self.ctl(*query).json.get("nodes", [])} == ids, f"{ids} with {node_filter}"
+            lambda: {node["id"] for node in self.ctl(*query).json.get("nodes", [])} == ids, f"{ids} with {node_filter}"
         )
 
     def await_reports(self) -> None:

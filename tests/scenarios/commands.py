@@ -243,8 +243,8 @@ class Commands:
                 stream = get_own_stream(key.domain, siblings[0].origin, key.aspect)
                 above = controller.durable_above.items()
                 levels = [at, *(a for a, held in above if held.get(stream, 0) >= siblings[0].sequence)]
-                told = words.values(controller.state, key, siblings)
-                controller.tell(f"{told}; durable at {', '.join(levels)}")
+                description = words.values(controller.state, key, siblings)
+                controller.tell(f"{description}; durable at {', '.join(levels)}")
 
     def conflicts(self, at: str) -> None:
         """`conflicts global`: shows the recorded conflicts, and which of them are open."""
@@ -359,7 +359,7 @@ class Commands:
         for run in runs:
             follower.classify(run)
         if follower.missing:
-            missing = ", ".join(words.events(*each) for each in follower.missing.values())
+            missing = ", ".join(words.events(*entry) for entry in follower.missing.values())
             importer.tell(f"takes nothing, because events are missing: {missing}")
             return
         importer.submit(lambda proposal: [proposal.receive(at, run) for run in runs])

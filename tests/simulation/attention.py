@@ -76,64 +76,66 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         for check in (check_recovery_mode, check_log_rollback)
     ):
         yield "confirms the membership", fleet.root, confirm_membership
-    members = [each for each in fleet.members if not each.has_left]
-    for each in members[1:]:
-        parent = fleet.controller_of_domain[each.parent_domain]
+    members = [member for member in fleet.members if not member.has_left]
+    for controller in members[1:]:
+        parent = fleet.controller_of_domain[controller.parent_domain]
         # An air-gapped controller may not know of its revocation, and a restored parent may have forgotten it.
         needs_replacement = any(
-            "--replace" in step for at in (parent, each) for step in _list_next_steps(check_revocation, at, each.domain)
+            "--replace" in step
+            for at in (parent, controller)
+            for step in _list_next_steps(check_revocation, at, controller.domain)
         )
-        if each.predecessor and each.domain not in leader_of(parent).state.authority.records:
+        if controller.predecessor and controller.domain not in leader_of(parent).state.authority.records:
             continue  # The parent rejects a replacement token for an unknown domain.
-        if not needs_replacement and find_command_to_unblock_grants(leader_of(each).state, each.domain):
+        if not needs_replacement and find_command_to_unblock_grants(leader_of(controller).state, controller.domain):
             continue  # The item for an inactive key asks for the same transfer as the stream's item.
-        if is_in_lost_generation(leader_of(each).state, leader_of(each).identity.origin):
-            command = partial(_rebuild, child=each)
-            yield from _ask_parent(parent, each.domain, f"rebuilds {each.name}", command)
-        elif needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS:
-            command = partial(grant_key, child=each)
-            yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
-    for each in members[1:]:
-        parent = fleet.controller_of_domain[each.parent_domain]
-        if each.domain not in leader_of(parent).state.authority.records:
+        if is_in_lost_generation(leader_of(controller).state, leader_of(controller).identity.origin):
+            command = partial(_rebuild, child=controller)
+            yield from _ask_parent(parent, controller.domain, f"rebuilds {controller.name}", command)
+        elif needs_replacement or leader_of(controller).proposal().signing_blocked in INACTIVE_KEY_REASONS:
+            command = partial(grant_key, child=controller)
+            yield from _ask_parent(parent, controller.domain, f"grants {controller.name} a key", command)
+    for controller in members[1:]:
+        parent = fleet.controller_of_domain[controller.parent_domain]
+        if controller.domain not in leader_of(parent).state.authority.records:
             continue  # The new key travels in a bundle, which a parent cannot export to a forgotten child.
         if not _list_items(check_revocation, parent, parent.domain) and any(
-            "change-key" in item.message for item in _list_items(check_revocation, each, parent.domain)
+            "change-key" in item.message for item in _list_items(check_revocation, controller, parent.domain)
         ):
             command = partial(grant_key, child=parent)
             yield from _ask_parent(parent, parent.domain, f"changes the key of {parent.name}", command)
-    for each in members:
-        state = leader_of(each).state
-        for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):
+    for controller in members:
+        state = leader_of(controller).state
+        for item in check_streams(state, controller.domain, AttentionLimits(), LATER_MS):
             match item.next_step.split():
                 case [_, _, "transfer-authority", domain, "--to", master, *_]:
                     command = partial(_repeat_transfer, domain=domain, master=master)
-                    yield from _ask_parent(each, domain, f"repeats a transfer of {domain}", command)
+                    yield from _ask_parent(controller, domain, f"repeats a transfer of {domain}", command)
                 case [_, _, "unapplied-batches", _, domain] if "accept them" in item.message:
-                    yield from _accept_batches(each, domain)
-    for each in members:
-        state = leader_of(each).state
+                    yield from _accept_batches(controller, domain)
+    for controller in members:
+        state = leader_of(controller).state
         for move in coordinated_moves(state):
             if any(check_open_writers(move, LATER_MS)) and fleet.history.forgetful:
                 command = partial(close_writers, move=move, writers=list(move.open_writers))
-                yield f"closes the move of {move.source}", each, command
+                yield f"closes the move of {move.source}", controller, command
             for item in check_progress(state, move, LATER_MS):
                 match item.next_step.split():
                     case [*_, domain, "--cancel"]:
                         command = partial(advance, move=move, trigger=MoveTrigger.CANCEL)
-                        yield f"cancels the move of {domain}", each, command
+                        yield f"cancels the move of {domain}", controller, command
                     case [_, _, "retire", domain, *_]:
-                        yield f"retires {domain}", each, partial(retire, domain=domain)
+                        yield f"retires {domain}", controller, partial(retire, domain=domain)
     yield from _rebuild_moved_sites(fleet)
     # A dismissed controller cannot catch up with its parent, which leaves only its item's other remedy.
-    for each in fleet.controllers:
+    for controller in fleet.controllers:
         if (
-            each.is_dismissed
-            and each.leader is not None
-            and not each.leader.proposal().signing_blocked
-            and recovery.PREVIEW_COMMAND in _list_next_steps(check_recovery_mode, each, each.domain)
+            controller.is_dismissed
+            and controller.leader is not None
+            and not controller.leader.proposal().signing_blocked
+            and recovery.PREVIEW_COMMAND in _list_next_steps(check_recovery_mode, controller, controller.domain)
         ):
-            yield "confirms the membership", each, confirm_membership
+            yield "confirms the membership", controller, confirm_membership
 
 
 def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:

@@ -125,7 +125,7 @@ class Backups:
 
     def take(self, controller: Controller) -> Backup:
         """Takes a backup of a controller."""
-        newest = max(controller.replicas, key=lambda each: each.token)
+        newest = max(controller.replicas, key=lambda replica: replica.token)
         incarnation = newest.identity.incarnation if newest.alive else controller.incarnation
         if not is_valid_incarnation(incarnation):
             incarnation = controller.incarnation  # It is waiting for a key.
@@ -155,7 +155,7 @@ class Backups:
             place = controller.name, stream_from_message(run.stream)
             self.held_before[place] = max(self.held_before[place], run.seal.sequence)
         controller.log.restore(backup.log)
-        history.destroyed |= {(each, controller.name) for each in requests - controller.log.list_requests()}
+        history.destroyed |= {(request_id, controller.name) for request_id in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
         controller.oldest_signer = backup.signer
         history.forgetful.add(controller.name)
@@ -165,16 +165,16 @@ class Backups:
 
     def check_repair(self, controller: Controller, repair: event_pb2.LogRepair) -> None:
         """Checks I17 for a commit. Raises `InvariantViolated`."""
-        for each in repair.truncations:
-            if each.dropped_sequence == each.last_sequence:
+        for truncation in repair.truncations:
+            if truncation.dropped_sequence == truncation.last_sequence:
                 continue
-            version = (controller.name, self._restores[controller.name], each.dropped_hash)
+            version = (controller.name, self._restores[controller.name], truncation.dropped_hash)
             self._given_up[version] += 1
             if self._fleet.by_name[repair.peer].parent == controller.number:
                 self._adopted_from[version].add(repair.peer)
             ancestors = len(self._fleet.network.path(controller.number, 0))
             if self._given_up[version] > max(1, len(self._adopted_from[version])) + ancestors:
-                stream = stream_from_message(each.stream)
+                stream = stream_from_message(truncation.stream)
                 raise InvariantViolated(
                     "I17", f"{controller.name} gives up the same version of {stream} again and again"
                 )

@@ -84,15 +84,17 @@ class Courier:
     def error(self) -> str:
         """Why the last import in either direction failed, or an empty string."""
         return "; ".join(
-            f"{each.receiver.name} rejects the bundles of {each.sender.name}: {each.error}"
-            for each in self._directions.values()
-            if each.error
+            f"{direction.receiver.name} rejects the bundles of {direction.sender.name}: {direction.error}"
+            for direction in self._directions.values()
+            if direction.error
         )
 
     @property
     def is_idle(self) -> bool:
         """Whether further bundles would change nothing."""
-        return not self._is_usable() or all(each.inputs == self._get_inputs(each) for each in self._directions.values())
+        return not self._is_usable() or all(
+            direction.inputs == self._get_inputs(direction) for direction in self._directions.values()
+        )
 
     def travel(self, within_ms: int) -> None:
         """Carries a bundle in each direction that is not partitioned."""
@@ -108,11 +110,14 @@ class Courier:
         return self._child.domain in parent.state.authority.records
 
     def _get_inputs(self, way: _Direction) -> object:
-        logs = [(each.leader and each.leader.state.next_offset, each.log.token) for each in (way.sender, way.receiver)]
+        logs = [
+            (controller.leader and controller.leader.state.next_offset, controller.log.token)
+            for controller in (way.sender, way.receiver)
+        ]
         # The ledger's times are left out, because each import changes them, and the courier would never be idle.
         peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
         known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
-        incomplete = [each.peer for each in way.receiver.ledger.list_incomplete_bundles()]
+        incomplete = [bundle.peer for bundle in way.receiver.ledger.list_incomplete_bundles()]
         return logs, known.SerializeToString(), way.error, incomplete
 
     def _carry(self, direction: int) -> None:
@@ -123,7 +128,7 @@ class Courier:
             return
         positions = way.sender.ledger.acknowledged_positions(way.receiver.name, exporter.state)
         # Bundles travel routinely. The receiver's `bundle-incomplete` attention item asks for `--full`.
-        incomplete = {each.peer for each in way.receiver.ledger.list_incomplete_bundles()}
+        incomplete = {bundle.peer for bundle in way.receiver.ledger.list_incomplete_bundles()}
         is_full = way.sender.name in incomplete or (not fleet.healed and world.happens(FULL))
         bundle = export_bundle(exporter, way.receiver, {} if is_full else positions)
 

@@ -133,7 +133,7 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
         for part in pool.map(partial(run_range, scenario=scenario), *zip(*parts, strict=True)):
             total.add(part)
             if part.failures:
-                print("failed seeds:", *(each.seed for each in part.failures), file=sys.stderr)
+                print("failed seeds:", *(failure.seed for failure in part.failures), file=sys.stderr)
             if total.seeds % SEEDS_A_LINE == 0:
                 print(f"{total.seeds} of {seeds}, {len(total.failures)} failed", file=sys.stderr)
     total.seconds = time.monotonic() - began

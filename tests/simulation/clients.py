@@ -87,10 +87,10 @@ class Clients:
 
     def change_strategy(self) -> None:
         """An operator sets the conflict strategy of a domain, at some controller."""
-        chance = self._world.chance
-        controller = chance.choice(self._fleet.contested)
+        rng = self._world.chance
+        controller = rng.choice(self._fleet.contested)
         domain = controller.domain
-        spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=chance.choice(STRATEGIES))
+        spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=rng.choice(STRATEGIES))
         self._count += 1
         request = Request(f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, AutonomyPermission.OPERATE, spec)
         self._ask(request, self._near(domain))

@@ -130,8 +130,8 @@ def _latest_ms(replica: Replica) -> int | None:
     """Returns the latest time of this controller's clock and the clocks of connected ones, or None if none is
     connected.
     """
-    told = [at for end in replica.endpoints if (at := end.peer_clock_ms()) is not None]
-    return max(replica.controller.wall_ms(), *told) if told else None
+    peer_clocks_ms = [at for end in replica.endpoints if (at := end.peer_clock_ms()) is not None]
+    return max(replica.controller.wall_ms(), *peer_clocks_ms) if peer_clocks_ms else None
 
 
 def _ignore(value: Any, error: Exception | None) -> None:

@@ -255,7 +255,7 @@ class Endpoint:
         examined = [self._examine(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [receive_on_link(proposal, scope, each.run, each) for each in examined]
+            return [receive_on_link(proposal, scope, verification.run, verification) for verification in examined]
 
         def answer(receipts: list[Receipt] | None, error: Exception | None) -> None:
             if not self.open:

@@ -90,21 +90,23 @@ class Controller:
         #: The lowest incarnation under which it may write, as stored beside the log.
         self.incarnation = FIRST_INCARNATION
         world = fleet.world
-        chance = world.happens
+        probability = world.happens
         self.first_master = self.name
         above = parent
-        while above is not None and chance(0.45):
+        while above is not None and probability(0.45):
             self.first_master = f"c{above}"
             above = fleet.controllers[above].parent
         self.autonomy = authority_pb2.Autonomy(
-            can_operate_isolated=chance(0.8), can_modify_policies=chance(0.8), can_deploy_versions=chance(0.8)
+            can_operate_isolated=probability(0.8),
+            can_modify_policies=probability(0.8),
+            can_deploy_versions=probability(0.8),
         )
         #: The conflict strategy with which its domain is declared.
         self.first_strategy = world.chance.choice(STRATEGIES)
-        self.keep_open = chance(0.8)
-        self.batch_events = 0 if chance(0.7) else world.between(1, 4)
-        self.read_commits = 64 if chance(0.7) else world.between(1, 4)
-        self.credit_bytes = 0 if chance(0.6) else world.between(1, 2000)
+        self.keep_open = probability(0.8)
+        self.batch_events = 0 if probability(0.7) else world.between(1, 4)
+        self.read_commits = 64 if probability(0.7) else world.between(1, 4)
+        self.credit_bytes = 0 if probability(0.6) else world.between(1, 2000)
         self.dial_attempts = 0
         self.gaps = 0
         #: True once its parent has refused it as retired. It calls on until the faults end.
@@ -119,7 +121,7 @@ class Controller:
         self.frozen_at_ms: int | None = None
         self._dialling = False
         self._budgets: dict[str, ChildBudget] = {}
-        self.replicas = [Replica(self, n) for n in range(2 if chance(0.4) else 1)]
+        self.replicas = [Replica(self, n) for n in range(2 if probability(0.4) else 1)]
 
     def get_budget(self, child: str) -> ChildBudget:
         """Returns what a child may still send. The processes of a controller remember what is used."""
@@ -140,7 +142,9 @@ class Controller:
 
     def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        known = [each for each in self.signers[self.oldest_signer + 1 :] if state.keys.has_key(self.name, each.key_id)]
+        known = [
+            signer for signer in self.signers[self.oldest_signer + 1 :] if state.keys.has_key(self.name, signer.key_id)
+        ]
         for signer in reversed(known):
             if not check_signing_key(state, self.origin(state), self.domain, signer.key_id):
                 return signer
@@ -148,7 +152,7 @@ class Controller:
 
     def find_granted_key(self, state: FederationState) -> str:
         """Returns the ID of its newest key that is granted and not revoked in a state, or an empty string."""
-        for key_id in (each.key_id for each in reversed(self.signers)):
+        for key_id in (signer.key_id for signer in reversed(self.signers)):
             if state.keys.has_key(self.name, key_id) and not state.keys.is_revoked(
                 self.name, self.domain, key_id, state.authority
             ):
@@ -347,12 +351,12 @@ class Fleet:
     @property
     def children(self) -> list[Controller]:
         """Returns the controllers that have a parent, and that it has not refused as retired."""
-        return [each for each in self.controllers[1:] if not each.is_dismissed]
+        return [controller for controller in self.controllers[1:] if not controller.is_dismissed]
 
     @property
     def members(self) -> list[Controller]:
         """The controllers that are not retired."""
-        return [each for each in self.controllers if not self.is_retired(each.domain)]
+        return [controller for controller in self.controllers if not self.is_retired(controller.domain)]
 
     def is_retired(self, domain: str) -> bool:
         """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired.
@@ -362,7 +366,7 @@ class Fleet:
         at = self.controller_of_domain.get(domain)
         if at is not None and at.is_abandoned:
             return True
-        root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
+        root = self.root.leader or max(self.root.replicas, key=lambda replica: replica.token)
         is_named = domain in root.state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
 
@@ -371,12 +375,12 @@ class Fleet:
         if stream not in self.history.theft.streams:
             return False
         owner = self.controller_of_domain[stream.domain]
-        first, second = (set(self.network.path(each.number, 0)) for each in (owner, holder))
+        first, second = (set(self.network.path(controller.number, 0)) for controller in (owner, holder))
         return not (first <= second or second <= first)
 
     def count_commits(self) -> int:
         """Returns the total length of all logs."""
-        return sum(len(each.log.commits) for each in self.controllers)
+        return sum(len(controller.log.commits) for controller in self.controllers)
 
     def open_air_gap(self, child: Controller) -> None:
         """Makes bundles the only link between a controller and its parent. Call it before `start`."""
@@ -385,7 +389,7 @@ class Fleet:
 
     def close_air_gaps(self) -> bool:
         """Connects all air-gapped controllers to the network. Returns False if there are none."""
-        children = [each for each in self.controllers if each.courier]
+        children = [controller for controller in self.controllers if controller.courier]
         for child in children:
             child.courier = None
             child.dial_soon()

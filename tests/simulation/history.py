@@ -178,11 +178,11 @@ class History:
                     continue
                 name = identify(stream.domain, write)
                 values = overlay.get(name.key) or state.siblings(name.key)
-                replaced = [each for each in values if covers(write.context, each.dot)]
-                overlay[name.key] = (*(each for each in values if each not in replaced), write)
+                replaced = [value for value in values if covers(write.context, value.dot)]
+                overlay[name.key] = (*(value for value in values if value not in replaced), write)
                 is_repeated = (name, get_execution(write)) in self.originals
                 if not (is_repeated and built.commit.repair.HasField("reappended")):
-                    self.replaced[name].update(identify(stream.domain, each) for each in replaced)
+                    self.replaced[name].update(identify(stream.domain, other_write) for other_write in replaced)
                 if write.aspect == "existence" and write.body().exists:
                     self._note_deletion_conflict(name, write, values)
                 if not is_repeated:
@@ -202,7 +202,7 @@ class History:
         if (
             write.stamp > limit
             and not write.event().HasField("moved_from")
-            and all(each.stamp != write.stamp for each in self.by_key[name.key])
+            and all(other_write.stamp != write.stamp for other_write in self.by_key[name.key])
         ):
             raise InvariantViolated("I7", f"{name} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms")
         self.originals.add((name, get_execution(write)))

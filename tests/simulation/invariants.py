@@ -66,8 +66,8 @@ class _Void:
         revocations = [(stream, write) for stream, write in stored if write.aspect == "stream_sealed"]
         # Upstream authors come first, because their revocations can void the others.
         # A replaced root revokes itself, so its later incarnations come before its earlier ones.
-        revocations.sort(key=lambda each: each[0].origin.incarnation, reverse=True)
-        revocations.sort(key=lambda each: fleet.by_name[each[0].origin.controller].number)
+        revocations.sort(key=lambda entry: entry[0].origin.incarnation, reverse=True)
+        revocations.sort(key=lambda entry: fleet.by_name[entry[0].origin.controller].number)
         #: The stream ends that a replaced root lists in its subdomains, by revoked incarnation.
         self._separate_ends: defaultdict[Origin, list[Any]] = defaultdict(list)
         for stream, write in revocations:
@@ -101,11 +101,11 @@ class _Void:
 
 def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
     """I10: no void event has an effect at any member."""
-    for name, state in ((each.name, states[each.name]) for each in fleet.members):
-        for stream, held in state.streams.items():
+    for name, state in ((member.name, states[member.name]) for member in fleet.members):
+        for stream, stream_state in state.streams.items():
             last = void.last(stream)
-            if last is not None and held.applied > last:
-                _fail("I10", f"{name} has {stream} in effect up to {held.applied}, sealed at {last}")
+            if last is not None and stream_state.applied > last:
+                _fail("I10", f"{name} has {stream} in effect up to {stream_state.applied}, sealed at {last}")
         for key, siblings in state.table.items():
             for write in siblings:
                 if void.write(key, write.dot):
@@ -128,7 +128,7 @@ def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
 def _replicated_domains(fleet: Fleet, child: Controller) -> set[str]:
     """Returns the shared domains, except those whose declaration is lost or void. I5 says when that is allowed."""
     tree = _state(child).authority
-    return {each for each in shared_domains(fleet, child) if tree.get_path(each)}
+    return {domain for domain in shared_domains(fleet, child) if tree.get_path(domain)}
 
 
 def _path(fleet: Fleet, controller: Controller) -> list[Controller]:
@@ -142,16 +142,16 @@ def _list_syncing_children(fleet: Fleet) -> list[Controller]:
     """Returns the controllers that must agree with their parent, which includes linked ones in a retired subtree."""
     members = fleet.members
     return [
-        each
-        for each in fleet.controllers[1:]
-        if each in members or (each.is_linked and not _needs_operator(fleet, each))
+        controller
+        for controller in fleet.controllers[1:]
+        if controller in members or (controller.is_linked and not _needs_operator(fleet, controller))
     ]
 
 
 def _needs_operator(fleet: Fleet, child: Controller) -> bool:
     """Returns whether a link waits for a grant or a confirmation, which nobody gives in a retired subtree."""
     ends = _path(fleet, child)[:2]
-    return any(leader_of(each).proposal().signing_blocked for each in ends) or any(
+    return any(leader_of(controller).proposal().signing_blocked for controller in ends) or any(
         state.authority.get_path(child.domain) is None or state.blocked or state.validity.restrictions.list_deferred()
         for state in map(_state, ends)
     )
@@ -170,21 +170,21 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
         elif not child.is_in_sync:
             _fail("I15", f"{child.name} is not in sync with its parent")
     for controller in fleet.members:
-        for stream, held in states[controller.name].streams.items():
+        for stream, stream_state in states[controller.name].streams.items():
             if fleet.is_misdelivered(stream, controller):
                 continue
             limit = states[controller.name].limit(stream)
-            due = held.received if limit is None else min(held.received, limit.last)
-            if held.applied != due and not is_blocked_by_collision(states[controller.name], stream):
+            due = stream_state.received if limit is None else min(stream_state.received, limit.last)
+            if stream_state.applied != due and not is_blocked_by_collision(states[controller.name], stream):
                 # If the domain's declaration was void before it got here, only other controllers know why.
                 state = states[controller.name]
                 reporters = [state] if state.authority.get_path(stream.domain) else states.values()
-                if any(each.voided.streams.get(stream, 0) >= due for each in reporters):
+                if any(reporter.voided.streams.get(stream, 0) >= due for reporter in reporters):
                     continue  # The events depend on a voided grant, and I16 requires their report.
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I21" if stream.domain in SHARED_IDS else "I15",
-                    f"{controller.name} holds back {stream} at {held.applied} of {due}: {held.waiting_reason}",
+                    f"{controller.name} holds back {stream} at {stream_state.applied} of {due}: {stream_state.waiting_reason}",
                 )
     for child in _list_syncing_children(fleet):
         assert child.parent is not None
@@ -349,7 +349,7 @@ def _values(dots: Iterable[Dot], request_of: Mapping[Dot, tuple[str, str]]) -> s
 
 def _check_durability(fleet: Fleet) -> None:
     """I3: an acknowledged write is in the log of its controller, unless a restore has replaced that log."""
-    requests = {each.name: each.log.list_requests() for each in fleet.controllers}
+    requests = {controller.name: controller.log.list_requests() for controller in fleet.controllers}
     for request_id, writer in fleet.history.acknowledged:
         if request_id not in requests[writer] and (request_id, writer) not in fleet.history.destroyed:
             _fail("I3", f"{request_id} was acknowledged, but {writer} has lost it")
@@ -370,7 +370,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
         winner = root.winner(key)
         assert winner is not None
         won = tenures.get(get_execution(winner))
-        ranked = [each for each in siblings if root.authority.is_term_known(key.domain, each.term)]
+        ranked = [other_write for other_write in siblings if root.authority.is_term_known(key.domain, other_write.term)]
         if ranked and winner not in ranked:
             _fail("I6", f"{key}: {winner.dot} wins although its term is unknown")
         # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
@@ -428,8 +428,8 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     root = states[fleet.root.name]
     # Only a session can show a writer that its clock was ahead, rather than that it is behind now. Other writes
     # are limited by the time of their receipt.
-    linked = [each for each in fleet.members if each.is_linked]
-    with_peer_clock = {end.name for each in linked for end in _path(fleet, each)[:2]}
+    linked = [member for member in fleet.members if member.is_linked]
+    with_peer_clock = {end.name for controller in linked for end in _path(fleet, controller)[:2]}
     now = ms_to_hlc(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
         lane = key.aspect.lane
@@ -449,7 +449,7 @@ def _check_requests(fleet: Fleet) -> None:
     """I9: a process that has forwarded a request does not also execute it under autonomy."""
     history = fleet.history
     for request_id, executions in history.executions.items():
-        ways = {each: history.ways[each] for each in sorted(executions) if each in history.ways}
+        ways = {execution: history.ways[execution] for execution in sorted(executions) if execution in history.ways}
         forwarders = {process for way in ways.values() for process in way[:-1]}
         for execution, (*_, executor) in ways.items():
             if executor in forwarders and not history.tenures[execution].held:
@@ -461,7 +461,7 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
     history, reports = fleet.history, list_reports(fleet)
     for executions in history.executions.values():
         for request_id, writer, _ in sorted(executions):
-            is_copy = all(each[1] != writer for each in executions & history.tenures.keys())
+            is_copy = all(execution[1] != writer for execution in executions & history.tenures.keys())
             if (request_id, writer) not in history.audited and not is_copy:
                 _fail("I12", f"{request_id}, executed by {writer}, has no audit entry")
     at_root = {(write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"}
@@ -477,7 +477,7 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
 
 def _find_actionable_conflicts(state: FederationState) -> set[str]:
     """Returns the unrecorded conflicts that are still open, or that this controller must record."""
-    own = (each.conflict_id for each in conflicts_to_record(state, state.controller))
+    own = (conflict.conflict_id for conflict in conflicts_to_record(state, state.controller))
     return state.conflicts.unrecorded.keys() & {*own, *state.conflicts.open_keys.values()}
 
 
@@ -486,7 +486,7 @@ def _find_reordered_conflicts(live: FederationState, fresh: FederationState) -> 
 
     A preloaded decision unblocks its stream earlier, so other values are briefly concurrent.
     """
-    left, right = (each.validity.preloaded.records.get(RUN_DECISION, set()) for each in (live, fresh))
+    left, right = (replica_state.validity.preloaded.records.get(RUN_DECISION, set()) for replica_state in (live, fresh))
     domains = {decision_stream(RUN_DECISION.message.FromString(body)).domain for body in left ^ right}
     affected = {
         conflict_id
@@ -514,7 +514,7 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:
         _fail("I3", f"a replay of the log of {controller.name} gives another state")
     reordered = _find_reordered_conflicts(live, fresh)
-    due, due_again = (each.conflicts.unrecorded.keys() - reordered for each in (live, fresh))
+    due, due_again = (replica_state.conflicts.unrecorded.keys() - reordered for replica_state in (live, fresh))
     needed = set(due)
     if fleet.history.figures.removed:
         # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.

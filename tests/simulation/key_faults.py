@@ -40,9 +40,10 @@ class KeyFaults:
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.controllers[1:])
         masters = [
-            each.leader
-            for each in fleet.controllers
-            if each.leader and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
+            controller.leader
+            for controller in fleet.controllers
+            if controller.leader
+            and controller.leader.state.authority.is_master_of_record(controller.name, child.parent_domain)
         ]
         if not masters:
             return
@@ -73,9 +74,10 @@ class KeyFaults:
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.controllers[1:])
         masters = [
-            each.leader
-            for each in fleet.controllers
-            if each.leader and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
+            controller.leader
+            for controller in fleet.controllers
+            if controller.leader
+            and controller.leader.state.authority.is_master_of_record(controller.name, child.parent_domain)
         ]
         if not masters:
             return

@@ -79,7 +79,7 @@ class SiteMove:
         self._nodes: list[str] = []
         self._acknowledged: list[tuple[Key, Write]] = []
         self._intrusions: list[tuple[Key, Write]] = []
-        fleet.contested += [each for each in (self._source, self._parent) if each.number]
+        fleet.contested += [controller for controller in (self._source, self._parent) if controller.number]
 
     def plan(self, duration_ms: int) -> None:
         """Plans the order, and writes before, during and after it."""
@@ -131,9 +131,9 @@ class SiteMove:
             self._coordinator.leader.submit(draft, _ignore)
 
     def _write(self) -> None:
-        chance = self._world.chance
+        rng = self._world.chance
         writers = [self._source, *self._path(self._source)]
-        writer = chance.choice([*writers, self._successor] if self._successor else writers)
+        writer = rng.choice([*writers, self._successor] if self._successor else writers)
         if writer.leader is not None and not writer.has_left:
             writer.leader.submit(partial(self._draft, writer), self._note)
 
@@ -250,7 +250,7 @@ class SiteMove:
 
     def _has_lost_records(self) -> bool:
         """Returns whether the source or its old ancestors, which include the coordinator, may have lost events."""
-        return any(each.name in self._fleet.history.forgetful for each in self._path(self._source))
+        return any(controller.name in self._fleet.history.forgetful for controller in self._path(self._source))
 
     def _check_source_resumes(self, state: FederationState) -> None:
         source = self._source.domain
@@ -279,7 +279,7 @@ class SiteMove:
         known = get_known_moves(state)
         if self._is_ordered and not known and not self._has_lost_records():
             _fail(f"{self._coordinator.name} has forgotten the move")
-        remaining = [each for each in known if MovePhase(each.phase) != MovePhase.CANCELLED]
+        remaining = [move for move in known if MovePhase(move.phase) != MovePhase.CANCELLED]
         if not remaining:
             has_children = bool(state.authority.list_children(self._source.domain))
             if known and not (self._is_cancelled_by_user or has_children or history.faults & DISRUPTIVE):
@@ -296,7 +296,7 @@ class SiteMove:
             _fail(f"{move.source} is not retired")
         if move.open_writers:
             _fail(f"{', '.join(move.open_writers)} can still write for the successor")
-        above = {each.name for each in self._path(self._source)[1:]}
+        above = {controller.name for controller in self._path(self._source)[1:]}
         for stream, sequence in self._left_with.items() if above.isdisjoint(history.forgetful) else ():
             is_optional = self._has_lost_records() and (stream.lane is Lane.AUDIT or state.limit(stream))
             if state.received(stream) < sequence and not is_optional:
@@ -341,11 +341,11 @@ class SiteMove:
 
     def _copies(self, key: Key, value: Write) -> list[Write]:
         return [
-            each
-            for each in self._fleet.history.by_key.get(self._new(key), ())
-            if (origin := each.event().moved_from).domain
+            other_write
+            for other_write in self._fleet.history.by_key.get(self._new(key), ())
+            if (origin := other_write.event().moved_from).domain
             and (origin.dot.controller, origin.dot.incarnation, origin.dot.sequence) == (*value.origin, value.sequence)
-            and each.body() == value.body()
+            and other_write.body() == value.body()
         ]
 
     def _check_copies(self, key: Key, coordinator: FederationState, successor: FederationState) -> None:
@@ -359,8 +359,8 @@ class SiteMove:
                 ):
                     continue  # The write that replaced it was copied, and then lost or voided in the source.
                 if not any(
-                    not each.event().HasField("moved_from") or each.body() == value.body()
-                    for each in successor.siblings(new_key)
+                    not sibling.event().HasField("moved_from") or sibling.body() == value.body()
+                    for sibling in successor.siblings(new_key)
                 ) and not any(_has(successor, new_key, copy) for copy in copies):
                     _fail(f"the successor lacks {key} of {value.dot}")
             elif len(copies) != 1 or not _has(successor, new_key, copies[0]):

@@ -158,7 +158,8 @@ class NameCollisions:
             above = self._fleet.controllers[at.parent]
             ends = (states[at.name], states[above.name])
             if any(
-                all(at.domain in find_domains_with_collision(end, f"domains/{each}") for end in ends) for each in path
+                all(at.domain in find_domains_with_collision(end, f"domains/{domain}") for end in ends)
+                for domain in path
             ):
                 return
             if ends[1].authority.get_path(domain) != path:
@@ -192,9 +193,9 @@ def _name_of(state: FederationState, domain: str) -> str:
 
 def _check_meanings(state: FederationState) -> None:
     for domain in SHARED_IDS:
-        said = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
+        versions = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
         reports = state.siblings(Key(domain, "nodes/n0", ACTUAL_STATE))
-        for meant in (*said, *(write.body().reported_version for write in reports)):
+        for meant in (*versions, *(write.body().reported_version for write in reports)):
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
     for stream in state.blocked - state.voided.streams.keys():

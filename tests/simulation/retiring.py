@@ -56,7 +56,7 @@ class Retirements:
                 state = _state(above)
                 if fleet.is_retired(child.domain) and not state.authority.get_path(child.domain):
                     break  # The retirement has cut off the domain's declaration.
-                is_retired = any(each.domain in state.retired_at for each in below)
+                is_retired = any(controller.domain in state.retired_at for controller in below)
                 if is_retired == (child.domain in state.authority.list_subtree(above.domain)):
                     _fail(f"{above.name} is wrong about {child.domain}; retired: {is_retired}")
                 below.append(above)

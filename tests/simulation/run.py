@@ -168,7 +168,7 @@ def quiesce(world: World, fleet: Fleet) -> None:
 
 def _is_quiet(fleet: Fleet) -> bool:
     return (
-        all(each.leader for each in fleet.controllers)
+        all(controller.leader for controller in fleet.controllers)
         and all(controller.is_in_sync for controller in fleet.children)
         # A half-open session has yet to time out, and still reports the peer's old clock.
         and not any(controller.level_ends()[2:] for controller in fleet.children)

@@ -25,12 +25,12 @@ def test_retirement_ends_a_move_whose_successor_never_connects(retired: str, mon
     fleet.moving.plan(1_000)
     world.run_until(20_000)
     root = leader_of(fleet.root)
-    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.COPIED]
+    assert [MovePhase(move.phase) for move in get_known_moves(root.state)] == [MovePhase.COPIED]
 
     root.submit(partial(retire, domain=retired), lambda *_: None)
     fleet.healed = True
     follow_attention_items(fleet, partial(quiesce, world, fleet))
 
-    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
+    assert [MovePhase(move.phase) for move in get_known_moves(root.state)] == [MovePhase.CANCELLED]
     assert root.state.authority.retired.keys() == {retired, "d3"}
     assert fleet.controllers[2].is_linked == (retired == "d3")

@@ -40,12 +40,12 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     fleet.start()
     wait()
     write()
-    monday = [(each, backups.take(each)) for each in (region, zone)]
+    monday = [(controller, backups.take(controller)) for controller in (region, zone)]
     write()
     tuesday = backups.take(zone)
     cut(region)
-    for each, backup in monday:
-        backups.restore(each, backup)
+    for controller, backup in monday:
+        backups.restore(controller, backup)
     wait()
     write()
     cut(zone)
@@ -65,7 +65,7 @@ def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     [record] = [
         siblings[0].body() for key, siblings in fleet.root.leader.state.table.items() if key.aspect == "dropped_events"
     ]
-    return [(each.subject, each.aspect) for each in record.events]
+    return [(event.subject, event.aspect) for event in record.events]
 
 
 def test_loss_is_reported() -> None:

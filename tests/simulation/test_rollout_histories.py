@@ -42,7 +42,7 @@ from tests.simulation.world import World
 #: The first two zones are their own master-of-record. The root is that of the third.
 A, B, C = "d1", "d2", "d3"
 
-SIP, TRIAL, DEFAULTS, RENAMED = (Policy(ROOT, each) for each in ("sip", "trial", "defaults", "voice"))
+SIP, TRIAL, DEFAULTS, RENAMED = (Policy(ROOT, name) for name in ("sip", "trial", "defaults", "voice"))
 SITE = Policy(C, "site")
 
 
@@ -51,10 +51,10 @@ class RolloutScenario(Rollouts):
 
     def __init__(self) -> None:
         super().__init__(fleet := Fleet(World(0), parents=[0, 0, 0, 0]))
-        for each in fleet.children:
-            each.first_master = fleet.root.name if each.domain == C else each.name
-            each.first_strategy, each.skew_ms = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS, 0
-            each.autonomy.can_operate_isolated = True
+        for child in fleet.children:
+            child.first_master = fleet.root.name if child.domain == C else child.name
+            child.first_strategy, child.skew_ms = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS, 0
+            child.autonomy.can_operate_isolated = True
         fleet.start()
         Faults(fleet).heal()
         self.settle()
@@ -111,10 +111,10 @@ def restarts(node: Node, key: str = VERSION) -> list[int | None]:
 
 @pytest.fixture
 def story() -> RolloutScenario:
-    story = RolloutScenario()
-    story.roll_out(SIP, {"sip.version": 1, "sip.password": 2})
-    assert story.running() == [1, 1, 1]
-    return story
+    scenario = RolloutScenario()
+    scenario.roll_out(SIP, {"sip.version": 1, "sip.password": 2})
+    assert scenario.running() == [1, 1, 1]
+    return scenario
 
 
 def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(story: RolloutScenario) -> None:
@@ -123,7 +123,7 @@ def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(stor
     story.users.delete(TRIAL)
     story.roll_out(SIP, {"sip.version": CRASHES})
     assert story.running() == [CRASHES, 1, 1]
-    assert any(each.stable is not each.latest for each in map(story.history, (SIP, TRIAL)))
+    assert any(history.stable is not history.latest for history in map(story.history, (SIP, TRIAL)))
 
 
 def test_shadowed_revision_waits_for_its_wave(story: RolloutScenario) -> None:
@@ -143,7 +143,7 @@ def test_an_unavailable_canary_wave_gains_only_one_node(story: RolloutScenario) 
     story.roll_out(TRIAL, {"sip.version": CRASHES})
     story.reconnect()
     assert story.running() == [1, 1, CRASHES]
-    assert [count_nodes([each], *NODE_STATES) for each in AtRest(story).statuses[TRIAL.name].waves] == [1, 2]
+    assert [count_nodes([wave], *NODE_STATES) for wave in AtRest(story).statuses[TRIAL.name].waves] == [1, 2]
 
 
 def test_two_policies_with_a_bad_value_each_can_both_be_fixed(story: RolloutScenario) -> None:
@@ -178,7 +178,7 @@ def test_a_concurrent_edit_that_repeats_earlier_content_becomes_stable(story: Ro
     story.roll_out(SITE, {"db.version": 2}, staged=False, at=C)
     story.reconnect()
     history = story.history(SITE)
-    assert len({each.id for each in history.revisions}) == 4
+    assert len({revision.id for revision in history.revisions}) == 4
     assert history.stable is history.current
     assert story.running(component="db") == [0, 0, 2]
 
@@ -469,12 +469,12 @@ def test_repair_by_another_policy_redelivers_the_rolled_back_components(story: R
     assert story.a.components["sip"].values[VERSION] == 2
 
 
-def add_pilot(story: RolloutScenario) -> Node:
+def add_pilot(scenario: RolloutScenario) -> Node:
     """Adds a second wave to `SIP`, and returns its only node, which is in the canary's zone."""
-    story.users.strategies[SIP.name] = strategy(CANARY_WAVE, PILOT_WAVE, budget=3)
-    story.users.edit(SIP, {}, staged=True)
-    pilot = story.users.add_node(A, PILOT)
-    AtRest(story).check()
+    scenario.users.strategies[SIP.name] = strategy(CANARY_WAVE, PILOT_WAVE, budget=3)
+    scenario.users.edit(SIP, {}, staged=True)
+    pilot = scenario.users.add_node(A, PILOT)
+    AtRest(scenario).check()
     return pilot
 
 

@@ -199,22 +199,22 @@ def size_of(state: FederationState) -> int:
     names = vars(FederationState(state.controller, VERIFIER, ROOT.public_key))
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
-        each = left.pop()
-        if id(each) in seen or isinstance(each, StreamIndex) or (isinstance(each, deque) and each.maxlen):
+        obj = left.pop()
+        if id(obj) in seen or isinstance(obj, StreamIndex) or (isinstance(obj, deque) and obj.maxlen):
             continue
-        seen.add(id(each))
-        if isinstance(each, Mapping):
-            left += [*each.keys(), *each.values()]
-        elif isinstance(each, (list, tuple, deque, Set)):
-            left += each
+        seen.add(id(obj))
+        if isinstance(obj, Mapping):
+            left += [*obj.keys(), *obj.values()]
+        elif isinstance(obj, (list, tuple, deque, Set)):
+            left += obj
         else:
-            left += _attributes(each)
+            left += _attributes(obj)
             continue
-        size += len(each)
+        size += len(obj)
     return size
 
 
-def _attributes(each: object) -> list[Any]:
-    slots = [name for kind in type(each).__mro__ for name in vars(kind).get("__slots__", ())]
-    values = [getattr(each, name) for name in slots if hasattr(each, name)]
-    return [*values, *getattr(each, "__dict__", {}).values()]
+def _attributes(obj: object) -> list[Any]:
+    slots = [name for kind in type(obj).__mro__ for name in vars(kind).get("__slots__", ())]
+    values = [getattr(obj, name) for name in slots if hasattr(obj, name)]
+    return [*values, *getattr(obj, "__dict__", {}).values()]

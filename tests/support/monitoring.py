@@ -43,5 +43,5 @@ def queries_in(part: Any) -> Iterator[str]:
             else:
                 yield from queries_in(value)
     elif isinstance(part, list):
-        for each in part:
-            yield from queries_in(each)
+        for item in part:
+            yield from queries_in(item)

@@ -89,23 +89,23 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
     return observer.state
 
 
-def by_bundles(parent: Controller, child: Controller, chance: random.Random, directory: Path) -> FederationState:
+def by_bundles(parent: Controller, child: Controller, rng: random.Random, directory: Path) -> FederationState:
     """The parent exports some times in the course of its history, the last time at its end; nothing is acknowledged
     but what an earlier file in the same hands held.
     """
     observer = Observer(child.domain)
     size = len(parent.log.data)
-    moments = sorted(chance.randint(0, size) for _ in range(3))
+    moments = sorted(rng.randint(0, size) for _ in range(3))
     files: list[bytes] = []
     held: dict[StreamId, int] = {}
     for moment in (*moments, size):
         state = replay_log(parent, moment)
-        runs = select_for_bundle(parent, state, scope_of(parent, child, state), held, chance)
-        files += write_bundles(runs, directory, chance)
+        runs = select_for_bundle(parent, state, scope_of(parent, child, state), held, rng)
+        files += write_bundles(runs, directory, rng)
         for run in runs:
             held[stream_from_message(run.stream)] = run.seal.sequence
-    carried = files + chance.choices(files, k=2)
-    chance.shuffle(carried)
+    carried = files + rng.choices(files, k=2)
+    rng.shuffle(carried)
     while carried:
         left = [data for data in carried if not taken_in(data, observer)]
         assert len(left) < len(carried), "what every file needs first is in none of them"
@@ -114,26 +114,26 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
 
 
 def select_for_bundle(
-    parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], chance: random.Random
+    parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], rng: random.Random
 ) -> list[event_pb2.Run]:
     selection = BundleSelection(state, scope.is_sent, held)
     runs: list[event_pb2.Run] = []
     while (reading := selection.next_read()) is not None:
         at = reading.first_offset
-        some = parent.log.data[at : at + chance.randint(1, 8)]
+        some = parent.log.data[at : at + rng.randint(1, 8)]
         selection.add_commits(reading, [parent.parse(data) for data in some])
         runs += selection.runs()
     return runs
 
 
-def write_bundles(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Random) -> list[bytes]:
+def write_bundles(runs: Sequence[event_pb2.Run], directory: Path, rng: random.Random) -> list[bytes]:
     """Real files, each of some consecutive runs."""
     files: list[bytes] = []
     rest = list(runs)
     while rest or not files:
-        count = chance.randint(1, max(1, len(rest)))
+        count = rng.randint(1, max(1, len(rest)))
         some, rest = rest[:count], rest[count:]
-        head = bundle_pb2.Manifest(set_id=f"{chance.getrandbits(128):032x}", exporter="parent")
+        head = bundle_pb2.Manifest(set_id=f"{rng.getrandbits(128):032x}", exporter="parent")
         head.create_time.FromMilliseconds(NOW_MS)
         head.expire_time.FromMilliseconds(NOW_MS + 1)
         writer = BundleWriter(directory, head, signer_of("parent"))
@@ -163,8 +163,8 @@ def left_behind(state: FederationState) -> dict[str, Any]:
     """What a state holds, but for offsets in a log of its own."""
     return {
         "streams": {
-            stream: (held.received, held.applied, held.chain_hash, held.waiting_reason)
-            for stream, held in state.streams.items()
+            stream: (stream_state.received, stream_state.applied, stream_state.chain_hash, stream_state.waiting_reason)
+            for stream, stream_state in state.streams.items()
         },
         "subjects": {
             (domain, subject): compute_resource_etag(
@@ -178,15 +178,15 @@ def left_behind(state: FederationState) -> dict[str, Any]:
     }
 
 
-def compare_bundle_with_stream(fleet: Fleet, chance: random.Random, directory: Path) -> int:
+def compare_bundle_with_stream(fleet: Fleet, rng: random.Random, directory: Path) -> int:
     """Compares both ways for some children of a fleet; how many there were."""
     children = [c for c in fleet.controllers if c.parent is not None]
-    for child in chance.sample(children, min(2, len(children))):
+    for child in rng.sample(children, min(2, len(children))):
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
         linked = left_behind(by_link(parent, child))
         assert linked["streams"]
-        assert left_behind(by_bundles(parent, child, chance, directory)) == linked
+        assert left_behind(by_bundles(parent, child, rng, directory)) == linked
     return len(children)
 
 

@@ -24,7 +24,7 @@ def readings_s() -> list[float]:
 async def test_all_clocks_advance_together(clock: Clock) -> None:
     before = readings_s()
     await clock.advance(seconds=DAY_S)
-    assert readings_s() == pytest.approx([each + DAY_S for each in before], abs=0.002, rel=0)
+    assert readings_s() == pytest.approx([moment + DAY_S for moment in before], abs=0.002, rel=0)
 
 
 async def test_no_time_passes_while_a_thread_works(clock: Clock) -> None:

@@ -35,14 +35,14 @@ def raised_names(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
     for child in ast.iter_child_nodes(node):
         if isinstance(child, Function | ast.ClassDef):
             continue
-        caught = ""
+        rejection = ""
         if isinstance(node, ast.Try) and child in node.body:
-            caught = " ".join(ast.unparse(each.type) for each in node.handlers if each.type)
+            rejection = " ".join(ast.unparse(handler.type) for handler in node.handlers if handler.type)
         names = list(raised_names(child, factories))
         if isinstance(child, ast.Raise) and child.exc is not None:
             name = ast.unparse(child.exc).partition("(")[0].rpartition(".")[2]
             names.append(factories.get(name, name))
-        yield from (name for name in names if name not in re.findall(r"\w+", caught))
+        yield from (name for name in names if name not in re.findall(r"\w+", rejection))
 
 
 def is_named(error: str, docstring: str, bases: Mapping[str, str]) -> bool:

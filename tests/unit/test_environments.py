@@ -68,4 +68,4 @@ def test_environment_contains_all_imported_libraries(graph: grimp.ImportGraph, e
 
 
 def test_the_agent_measures_all_its_packages() -> None:
-    assert [f"souverix.{each}" for each in PROGRAM_PACKAGES] == ENVIRONMENTS["node"]["packages"]
+    assert [f"souverix.{package}" for package in PROGRAM_PACKAGES] == ENVIRONMENTS["node"]["packages"]

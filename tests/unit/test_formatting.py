@@ -26,7 +26,7 @@ def test_sizes_are_written_in_binary_units() -> None:
 
 def test_enum_value_is_formatted_without_its_prefix() -> None:
     numbers = (CONNECTIVITY_MODE_EDGE_CACHED, 0, 99)
-    assert [enum_name(ConnectivityMode.DESCRIPTOR, each) for each in numbers] == ["EDGE_CACHED", "", "99"]
+    assert [enum_name(ConnectivityMode.DESCRIPTOR, number) for number in numbers] == ["EDGE_CACHED", "", "99"]
 
 
 def test_decimal_seconds_are_exact_milliseconds() -> None:

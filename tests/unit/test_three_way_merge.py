@@ -32,7 +32,7 @@ def test_merge_applies_exactly_the_nonoverlapping_changes(base: Document, ours: 
 
     assert merge_documents(base, theirs, ours).overlaps == overlaps
     for path in {*old, *our, *their, *merged}:
-        if not any(path[: len(each)] == each for each in overlaps):
+        if not any(path[: len(overlap)] == overlap for overlap in overlaps):
             changes = {our.get(path), their.get(path)} - {old.get(path)}
             assert {merged.get(path)} == (changes or {old.get(path)})
 

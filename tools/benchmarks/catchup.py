@@ -77,9 +77,9 @@ def run() -> dict[str, Any]:
     return build_report(
         "catchup",
         "events/s",
-        [each.events_per_s for each in runs],
+        [run.events_per_s for run in runs],
         {"etcdctl make-mirror": mirrored},
-        region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in runs)),
+        region_cpu_us=rounded(statistics.median(run.region_cpu_us for run in runs)),
         events=EVENTS,
         event_bytes=round(written.event_bytes / written.events),
         commits=written.head.next_offset,

@@ -65,7 +65,7 @@ def ping(zone: LinkedZone, commands: int) -> dict[str, float]:
     answered = before.acknowledged_results + deliveries
     swarm.wait(lambda now: now.acknowledged_results >= answered, LIMIT_S)
     while True:
-        reads = (command_pb2.GetCommandRequest(name=each.command.name) for each in issued)
+        reads = (command_pb2.GetCommandRequest(name=reply.command.name) for reply in issued)
         found = [deployment.call(DOMAIN, read).command for read in reads]
         took_s = time.monotonic() - began_s
         if all(command.done for command in found) or took_s > LIMIT_S:

@@ -124,7 +124,7 @@ def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[f
     """Waits, and returns the share of a core that each process has used meanwhile."""
     before_s = [cpu_s(process) for process in processes]
     time.sleep(duration_s)
-    return [(cpu_s(each) - s) / duration_s for each, s in zip(processes, before_s, strict=True)]
+    return [(cpu_s(process) - s) / duration_s for process, s in zip(processes, before_s, strict=True)]
 
 
 def wait_until_idle(

@@ -68,32 +68,32 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeFacts]:
     """Yields the facts of a number of nodes, with `NODES_A_ZONE` in each zone. Equal seeds and times give equal
     facts.
     """
-    chance = random.Random(seed)
-    declarations = [_declared(chance) for _ in range(DECLARATIONS)]
+    rng = random.Random(seed)
+    declarations = [_declared(rng) for _ in range(DECLARATIONS)]
     reports = [{kind: _reported(declared, kind) for kind in REPORTS} for declared in declarations]
     kinds = [kind for kind, percentage in REPORTS.items() for _ in range(percentage)]
     for number in range(count):
         node = node_name(number)
-        which, since_s = (chance.randrange(DECLARATIONS), now_s - chance.randrange(_HOUR_S, _LONGEST_AGO_S))
+        which, since_s = (rng.randrange(DECLARATIONS), now_s - rng.randrange(_HOUR_S, _LONGEST_AGO_S))
         bodies = {
             "placement": facts_pb2.Placement(domain=node[:9], epoch=1),
             "existence": facts_pb2.Existence(exists=True, time={"seconds": 1_700_000_000}),
-            "node_spec": _spec(chance, number),
+            "node_spec": _spec(rng, number),
             "desired_state": declarations[which],
-            "actual_state": _report(chance, reports[which][chance.choice(kinds)], since_s),
+            "actual_state": _report(rng, reports[which][rng.choice(kinds)], since_s),
             "lifecycle": lifecycle_pb2.LifecycleState(
-                phase=chance.choice(_PHASES), last_transition_time={"seconds": since_s}
+                phase=rng.choice(_PHASES), last_transition_time={"seconds": since_s}
             ),
-            "link_state": chance.choice(_LINKS)(since_s),
+            "link_state": rng.choice(_LINKS)(since_s),
         }
         yield NodeFacts(node, node[:9], bodies)
 
 
-def _declared(chance: random.Random) -> node_pb2.DesiredState:
+def _declared(rng: random.Random) -> node_pb2.DesiredState:
     body = node_pb2.DesiredState(
-        policy=f"bundle-{chance.randrange(BUNDLES):02}",
+        policy=f"bundle-{rng.randrange(BUNDLES):02}",
         components={
-            "gateway": node_pb2.ComponentSpec(target_version=f"1.{chance.choice((4, 4, 5))}.{chance.randrange(1, 10)}")
+            "gateway": node_pb2.ComponentSpec(target_version=f"1.{rng.choice((4, 4, 5))}.{rng.randrange(1, 10)}")
         },
         constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30),
     )
@@ -102,7 +102,7 @@ def _declared(chance: random.Random) -> node_pb2.DesiredState:
             "realm": REALM,
             "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"],
             "codecs": ["opus", "amr-wb"],
-            "limit": chance.randrange(1000),
+            "limit": rng.randrange(1000),
         }
     )
     return body
@@ -122,21 +122,21 @@ def _reported(declared: node_pb2.DesiredState, kind: str) -> node_pb2.ActualStat
     return body
 
 
-def _report(chance: random.Random, template: node_pb2.ActualState, at_s: int) -> node_pb2.ActualState:
+def _report(rng: random.Random, template: node_pb2.ActualState, at_s: int) -> node_pb2.ActualState:
     body = node_pb2.ActualState()
     body.CopyFrom(template)
     runtime = body.runtime
-    runtime.health = chance.choice(_HEALTHS)
-    runtime.battery_pct = chance.randrange(101)
+    runtime.health = rng.choice(_HEALTHS)
+    runtime.battery_pct = rng.randrange(101)
     runtime.health_reason = "all functions answer within their limits"
-    runtime.uptime.seconds = chance.randrange(10_000_000)
+    runtime.uptime.seconds = rng.randrange(10_000_000)
     runtime.last_heartbeat_time.seconds = body.report_time.seconds = at_s
     return body
 
 
-def _spec(chance: random.Random, number: int) -> node_pb2.NodeSpec:
+def _spec(rng: random.Random, number: int) -> node_pb2.NodeSpec:
     tags = ["access", f"rack-{number % 40}", f"site-{number % 700}"]
-    if chance.random() < 0.02:
+    if rng.random() < 0.02:
         tags.append("lab")
     return node_pb2.NodeSpec(
         display_name=f"Access edge {number}",

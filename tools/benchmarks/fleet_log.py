@@ -150,7 +150,7 @@ async def write_fleet_log(
         await writer.declare_policies()
         declared = set[str]()
         while batch := list(islice(nodes, NODES_A_COMMIT)):
-            for zone in dict.fromkeys(each.zone for each in batch):
+            for zone in dict.fromkeys(node_facts.zone for node_facts in batch):
                 region = region_of(zone)
                 for domain, parent in ((region, identity.domain), (zone, region)):
                     if domain not in declared:

@@ -136,7 +136,7 @@ class ReleaseSite:
         def has_succeeded(agent: Path) -> bool:
             file = agent / "components" / component / "record.json"
             history = json.loads(file.read_bytes())["history"] if file.exists() else []
-            ended = [(each["target"]["version"], each["state"]) for each in history]
+            ended = [(entry["target"]["version"], entry["state"]) for entry in history]
             return (version, "SUCCEEDED") in ended
 
         wait_until(lambda: all(map(has_succeeded, agents)), target, UPDATE_TIMEOUT_S)
@@ -166,13 +166,13 @@ def uplink() -> dict[str, float]:
             layers.append([_package(name, version, site.directory) for version in versions])
             for version, content in zip(versions, layers[-1], strict=True):
                 site.publish(name, version, content)
-        compressed = {each: gzip.compress(each, 6, mtime=0) for pair in layers for each in pair}
+        compressed = {layer: gzip.compress(layer, 6, mtime=0) for pair in layers for layer in pair}
         old = [first for first, _ in layers]
         images = {"1": old, "2": [*old[:-1], layers[-1][1]]}
         for version, parts in images.items():
-            site.publish_image(version, _layout({each: compressed[each] for each in parts}))
+            site.publish_image(version, _layout({part: compressed[part] for part in parts}))
         sizes = [len(compressed[new]) for _, new in layers]
-        sizes.append(sum(len(compressed[each]) for each in images["2"]))
+        sizes.append(sum(len(compressed[image]) for image in images["2"]))
 
         updater = site.directory / "updater"
         updater.write_text(_UPDATER)
@@ -246,7 +246,9 @@ def _package(name: str, version: str, directory: Path) -> bytes:
     )
     [file] = directory.glob(f"{name}-{version}-*.whl")
     with zipfile.ZipFile(file) as wheel:
-        return _tar({each: wheel.read(each) for each in wheel.namelist() if not each.endswith("/")})
+        return _tar(
+            {other_name: wheel.read(other_name) for other_name in wheel.namelist() if not other_name.endswith("/")}
+        )
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:
@@ -276,7 +278,7 @@ def _layout(layers: Mapping[bytes, bytes]) -> dict[str, bytes]:
         "schemaVersion": 2,
         "mediaType": f"{_OCI}.manifest.v1+json",
         "config": blob("config.v1+json", config),
-        "layers": [blob("layer.v1.tar+gzip", each) for each in layers.values()],
+        "layers": [blob("layer.v1.tar+gzip", layer) for layer in layers.values()],
     }
     tag = {"annotations": {"org.opencontainers.image.ref.name": "latest"}}
     index = {"schemaVersion": 2, "manifests": [blob("manifest.v1+json", manifest) | tag]}

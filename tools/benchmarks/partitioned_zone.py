@@ -100,8 +100,8 @@ def region_from_before(federation: LocalFederation) -> Iterator[None]:
 def zone_stream_heads(federation: LocalFederation, written: ZoneLogWriter) -> dict[StreamId, int]:
     """Returns the last event of each of the zone's own streams."""
     return {
-        stream: held.received
-        for stream, held in written.state.streams.items()
+        stream: stream_state.received
+        for stream, stream_state in written.state.streams.items()
         if stream.origin.controller == federation.plan(ZONE).controller
     }
 

@@ -99,7 +99,7 @@ class _Tree:
         self._uplink = uplink
         self._nodes = range(nodes)
         self._controllers = [zone.deployment.controller(domain) for domain in DOMAINS]
-        self.pids = {each.name: each.pid for each in self._controllers}
+        self.pids = {controller.name: controller.pid for controller in self._controllers}
         zone.fill(nodes)
         self._swarm.report_inventories(self._nodes)
         self._swarm.report_states(self._nodes, nodes, window=BURST_WINDOW)
@@ -144,7 +144,7 @@ class _Tree:
         reports = reports_each * len(self._nodes)
         events, lost = self._deployment.state_events(ZONE, ROOT), self._swarm.counters().lost_links
         began_s, sent_bytes = time.monotonic(), self._uplink.request_bytes
-        before_s = [cpu_s(each) for each in self._controllers]
+        before_s = [cpu_s(controller) for controller in self._controllers]
         self._swarm.report_states(self._nodes, reports, per_s, window)
         self._wait_until_at_root()
         arrived_s = time.monotonic() - began_s
@@ -152,8 +152,8 @@ class _Tree:
             raise RuntimeError(f"the background work has not ended within {WAIT_S:g} s")
         took_s = time.monotonic() - began_s
         figures = {
-            f"{domain}_us": (cpu_s(each) - s - idle * took_s) / reports * 1e6
-            for domain, each, s, idle in zip(DOMAINS, self._controllers, before_s, self.idle_cores, strict=True)
+            f"{domain}_us": (cpu_s(process) - s - idle * took_s) / reports * 1e6
+            for domain, process, s, idle in zip(DOMAINS, self._controllers, before_s, self.idle_cores, strict=True)
         }
         figures["uplink_bytes"] = (self._uplink.request_bytes - sent_bytes) / reports
         events = self._deployment.state_events(ZONE, ROOT) - events

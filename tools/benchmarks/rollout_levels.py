@@ -83,7 +83,7 @@ class _Tree:
     def __init__(self, deployment: Deployment, nodes_a_zone: int) -> None:
         self._deployment, self._nodes = deployment, nodes_a_zone * len(ZONES)
         self._controllers = [deployment.controller(plan.domain) for plan in PLANS]
-        self.pids = {each.name: each.pid for each in self._controllers}
+        self.pids = {controller.name: controller.pid for controller in self._controllers}
         deployment.call(
             ROOT, policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="app", spec={"display_name": "app"})
         )
@@ -103,7 +103,7 @@ class _Tree:
         configuration = policy.spec.components["app"].configuration
         configuration.update({"upstreams": [f"{name}.example:5060"], "limit": 400})
         events = self._events()
-        began_s, before_s = time.monotonic(), [cpu_s(each) for each in self._controllers]
+        began_s, before_s = time.monotonic(), [cpu_s(controller) for controller in self._controllers]
         with self._deployment.stub(ROOT) as root:
             root.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S)
             request = rollout_pb2.GetRolloutRequest(name=POLICY)
@@ -114,8 +114,8 @@ class _Tree:
         self._settle(self.idle_cores)
         took_s = time.monotonic() - began_s
         used_ms = {
-            plan.domain: (cpu_s(each) - s - idle * took_s) * 1000 / self._nodes
-            for plan, each, s, idle in zip(PLANS, self._controllers, before_s, self.idle_cores, strict=True)
+            plan.domain: (cpu_s(process) - s - idle * took_s) * 1000 / self._nodes
+            for plan, process, s, idle in zip(PLANS, self._controllers, before_s, self.idle_cores, strict=True)
         }
         events = self._events() - events
         digest = compute_configuration_hash(configuration)
@@ -137,16 +137,16 @@ class _Tree:
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
         for at in range(0, count, BATCH_ITEMS):
             batch = ids[at : at + BATCH_ITEMS]
-            items = (node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in batch)
+            items = (node_pb2.CreateNodeRequest(node_id=node, spec=spec) for node in batch)
             reply = self._deployment.call(zone, node_pb2.BatchCreateNodesRequest(items=items))
             check_batches([reply.SerializeToString()])
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         end_s = time.monotonic() + LIMIT_S
         while not condition():
-            for each in self._deployment.processes.values():
-                if each.process.poll() is not None:
-                    raise RuntimeError(f"{each.name} has ended during {what}")
+            for process in self._deployment.processes.values():
+                if process.process.poll() is not None:
+                    raise RuntimeError(f"{process.name} has ended during {what}")
             if time.monotonic() > end_s:
                 raise TimeoutError(f"{what} needed more than {LIMIT_S:g} s")
             time.sleep(ASK_S)

@@ -206,8 +206,8 @@ async def _are_active(region: Stub, nodes: Sequence[Node]) -> bool:
 
 
 async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
-    told = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
-    return told == {node.name: str(node.sessions) for node in nodes}
+    sessions = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
+    return sessions == {node.name: str(node.sessions) for node in nodes}
 
 
 async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
@@ -238,7 +238,7 @@ async def _stored_bytes(endpoint: str, first: bytes, end: bytes, count: int) -> 
     size = found = 0
     async with Etcd(EtcdAccess([endpoint])) as etcd:
         while page := (await etcd.range(first, end, limit=PAGE)).kvs:
-            size += sum(len(each.key) + len(each.value) for each in page)
+            size += sum(len(entry.key) + len(entry.value) for entry in page)
             found += len(page)
             first = page[-1].key + b"\0"
     if found != count:

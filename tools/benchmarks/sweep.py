@@ -39,8 +39,8 @@ class Links:
             (self._add(node_name(number), random.Random(number)) for number in range(nodes)),
         )
 
-    def _add(self, node: str, chance: random.Random) -> tuple[str, int, float, float, float | None]:
-        mode, seen_s = chance.choice(_MODES), -chance.uniform(3600.0, _INTERVAL_S)
+    def _add(self, node: str, rng: random.Random) -> tuple[str, int, float, float, float | None]:
+        mode, seen_s = rng.choice(_MODES), -rng.uniform(3600.0, _INTERVAL_S)
         interval_s = _INTERVAL_S if mode is Mode.EDGE_CACHED else None
         self._table.restore(node, "d", mode, seen_s, interval_s, 0.0, Disconnect("connection_lost", ""))
         return node, int(mode), seen_s, -_LIMITS.autonomous_after_s, interval_s

@@ -113,7 +113,7 @@ class _Twins:
             {"plain SQLite in the same process": detail.plain},
             peak_resident_mib=memory["VmHWM"],
             log_bytes_a_twin=self._bytes_a_twin("log.sqlite"),
-            rows=[each.row() for each in rows],
+            rows=[row.row() for row in rows],
             **self._further,
         )
 
@@ -181,12 +181,12 @@ class _Twins:
         self._measure_details(detail, stub, number)
         self._measure_pages(page)
         self._measure_overviews(overview)
-        for each in (detail, page, overview):
-            print_progress(f"twins: {each.name} {each.runs[-1]:.2f} ms, plain {each.plain[-1]:.2f} ms")
+        for measure in (detail, page, overview):
+            print_progress(f"twins: {measure.name} {measure.runs[-1]:.2f} ms, plain {measure.plain[-1]:.2f} ms")
 
     def _measure_details(self, measure: Measure, stub: Stub, number: int) -> None:
-        chance = random.Random(number)
-        names = [node_name(chance.randrange(self._nodes)) for _ in range(DETAILS)]
+        rng = random.Random(number)
+        names = [node_name(rng.randrange(self._nodes)) for _ in range(DETAILS)]
 
         def detail(name: str) -> None:
             request = node_pb2.GetNodeRequest(name=f"nodes/{name}")

@@ -29,7 +29,7 @@ def run() -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path, ExitStack() as stack:
         one = BenchmarkFederation(Path(path) / "verified", plans("manual"), setup=Setup.OFFLINE_CA)
         other = BenchmarkFederation(Path(path) / "plain", plans("manual"), setup=Setup.PLAINTEXT)
-        made = [(each, _made(stack.enter_context(each))) for each in (one, other)]
+        made = [(federation, _made(stack.enter_context(federation))) for federation in (one, other)]
         for _ in range(RUNS):
             for (federation, written), runs in zip(made, (verified, plain), strict=True):
                 runs.append(catch_up(federation, written))
@@ -37,10 +37,10 @@ def run() -> dict[str, Any]:
     return build_report(
         "verified-catchup",
         "events/s",
-        [each.events_per_s for each in verified],
-        {"the same in plaintext, without roles": [each.events_per_s for each in plain]},
-        baseline_runs=[round(each.events_per_s) for each in plain],
-        region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in verified)),
+        [result.events_per_s for result in verified],
+        {"the same in plaintext, without roles": [result.events_per_s for result in plain]},
+        baseline_runs=[round(result.events_per_s) for result in plain],
+        region_cpu_us=rounded(statistics.median(result.region_cpu_us for result in verified)),
         events=EVENTS,
     )
 

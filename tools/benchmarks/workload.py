@@ -45,22 +45,22 @@ class Fact(NamedTuple):
 
 def facts(count: int, seed: int = 1) -> Iterator[Fact]:
     """Yields `count` facts. Each makes an event of about 380 bytes. Equal seeds give equal facts."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for number in range(count):
         aspect = MIX[number % len(MIX)]
-        node = f"edge-zone-a1-n{chance.randrange(NODES)}"
+        node = f"edge-zone-a1-n{rng.randrange(NODES)}"
         if aspect == ACTUAL_STATE:
-            yield Fact(f"nodes/{node}", aspect, actual_state(chance, number), f"node:{node}", "")
+            yield Fact(f"nodes/{node}", aspect, actual_state(rng, number), f"node:{node}", "")
         elif aspect == INVENTORY:
-            yield Fact(f"nodes/{node}", aspect, _inventory(chance, node), f"node:{node}", "")
+            yield Fact(f"nodes/{node}", aspect, _inventory(rng, node), f"node:{node}", "")
         elif aspect == DESIRED_STATE:
-            body = declared_state(chance)
-            yield Fact(f"nodes/{node}", aspect, body, "user:operator", _request_id(chance))
+            body = declared_state(rng)
+            yield Fact(f"nodes/{node}", aspect, body, "user:operator", _request_id(rng))
         elif aspect == POLICY:
-            subject = f"policies/p{chance.randrange(POLICIES)}"
-            yield Fact(subject, aspect, _policy(chance), "user:operator", _request_id(chance))
+            subject = f"policies/p{rng.randrange(POLICIES)}"
+            yield Fact(subject, aspect, _policy(rng), "user:operator", _request_id(rng))
         else:
-            yield Fact("audit/edge-zone-a1-control", aspect, _audit(chance, node), "user:operator", "")
+            yield Fact("audit/edge-zone-a1-control", aspect, _audit(rng, node), "user:operator", "")
 
 
 def values(count: int) -> list[bytes]:
@@ -73,27 +73,27 @@ def values(count: int) -> list[bytes]:
     ]
 
 
-def _request_id(chance: random.Random) -> str:
-    return f"{chance.getrandbits(128):032x}"
+def _request_id(rng: random.Random) -> str:
+    return f"{rng.getrandbits(128):032x}"
 
 
-def _hash(chance: random.Random) -> str:
-    return f"sha256:{chance.getrandbits(256):064x}"
+def _hash(rng: random.Random) -> str:
+    return f"sha256:{rng.getrandbits(256):064x}"
 
 
-def actual_state(chance: random.Random, number: int) -> node_pb2.ActualState:
+def actual_state(rng: random.Random, number: int) -> node_pb2.ActualState:
     """Returns the report of a node, for a number in the run."""
     body = node_pb2.ActualState(
-        policy=f"p{chance.randrange(POLICIES)}",
-        policy_version=f"policy-v{chance.randrange(9)}.{chance.randrange(9)}",
+        policy=f"p{rng.randrange(POLICIES)}",
+        policy_version=f"policy-v{rng.randrange(9)}.{rng.randrange(9)}",
         runtime=node_pb2.RuntimeState(
             health=node_pb2.RUNTIME_HEALTH_OK,
-            battery_pct=chance.randrange(101),
+            battery_pct=rng.randrange(101),
             health_reason="all functions answer within their limits",
         ),
     )
-    version = f"2.{chance.randrange(10)}.{chance.randrange(30)}"
-    component = body.components.add(name="gateway", version=version, config_hash=_hash(chance))
+    version = f"2.{rng.randrange(10)}.{rng.randrange(30)}"
+    component = body.components.add(name="gateway", version=version, config_hash=_hash(rng))
     component.configuration.update(
         {
             "realm": REALM,
@@ -108,38 +108,34 @@ def actual_state(chance: random.Random, number: int) -> node_pb2.ActualState:
     return body
 
 
-def declared_state(chance: random.Random) -> node_pb2.DesiredState:
+def declared_state(rng: random.Random) -> node_pb2.DesiredState:
     """Returns the declaration of an operator."""
     body = node_pb2.DesiredState(
-        policy=f"p{chance.randrange(POLICIES)}",
-        components={
-            "gateway": node_pb2.ComponentSpec(target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}")
-        },
+        policy=f"p{rng.randrange(POLICIES)}",
+        components={"gateway": node_pb2.ComponentSpec(target_version=f"2.{rng.randrange(10)}.{rng.randrange(30)}")},
         constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC", min_battery_pct=30),
     )
     body.components["gateway"].configuration.update(
-        {"realm": REALM, "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": chance.randrange(1000)}
+        {"realm": REALM, "upstreams": ["10.0.0.1:5060", "10.0.0.2:5060"], "limit": rng.randrange(1000)}
     )
     return body
 
 
-def _policy(chance: random.Random) -> policy_pb2.PolicySpec:
+def _policy(rng: random.Random) -> policy_pb2.PolicySpec:
     body = policy_pb2.PolicySpec(
         display_name="Access edge, standard service",
-        version=f"policy-v{chance.randrange(9)}.{chance.randrange(9)}",
-        components={
-            "gateway": node_pb2.ComponentSpec(target_version=f"2.{chance.randrange(10)}.{chance.randrange(30)}")
-        },
+        version=f"policy-v{rng.randrange(9)}.{rng.randrange(9)}",
+        components={"gateway": node_pb2.ComponentSpec(target_version=f"2.{rng.randrange(10)}.{rng.randrange(30)}")},
         constraints=node_pb2.Constraints(maintenance_window="Sun 02:00-04:00 UTC"),
         tags=["access", "standard", "voice", "edge-zone-a1", "2026-maintained"],
     )
     body.components["gateway"].configuration.update(
-        {"realm": REALM, "codecs": ["opus", "amr-wb"], "limit": chance.randrange(1000)}
+        {"realm": REALM, "codecs": ["opus", "amr-wb"], "limit": rng.randrange(1000)}
     )
     return body
 
 
-def _inventory(chance: random.Random, node: str) -> observation_pb2.Inventory:
+def _inventory(rng: random.Random, node: str) -> observation_pb2.Inventory:
     body = observation_pb2.Inventory(
         cpu=observation_pb2.Cpu(
             vendor="Embedded Systems", model="Embedded processor 2.0 GHz", cores=4, logical_processors=8
@@ -152,7 +148,7 @@ def _inventory(chance: random.Random, node: str) -> observation_pb2.Inventory:
                 source="/dev/nvme0n1p2",
                 type="ext4",
                 capacity_bytes=240 << 30,
-                available_bytes=chance.randrange(240 << 30),
+                available_bytes=rng.randrange(240 << 30),
             )
         ],
         os=observation_pb2.OperatingSystem(id="debian", name="Debian GNU/Linux", version="12 (bookworm)"),
@@ -164,14 +160,14 @@ def _inventory(chance: random.Random, node: str) -> observation_pb2.Inventory:
     return body
 
 
-def _audit(chance: random.Random, node: str) -> audit_pb2.AuditRecord:
+def _audit(rng: random.Random, node: str) -> audit_pb2.AuditRecord:
     return audit_pb2.AuditRecord(
         principal="user:operator",
         action="souverix.v1.NodeService/UpdateNode",
         resource=f"nodes/{node}",
         source="ipv4:127.0.0.1:51234",
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-        request_id=_request_id(chance),
-        details={"etag": f"{chance.getrandbits(80):020x}", "config_hash": _hash(chance)},
+        request_id=_request_id(rng),
+        details={"etag": f"{rng.getrandbits(80):020x}", "config_hash": _hash(rng)},
         message="the window of maintenance",
     )

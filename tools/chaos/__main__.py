@@ -63,7 +63,7 @@ def main(seed: int, duration_s: int, planted: bool) -> None:
 
 
 def _print_verdict(events: Sequence[Event], violations: Mapping[checker.Property, list[str]]) -> None:
-    faults = Counter(each.kind for each in select(events, Injected))
+    faults = Counter(event.kind for event in select(events, Injected))
     certificates = select(events, Certified)
     totals = [
         *(f"{count} {kind}s" for kind, count in sorted(faults.items())),
@@ -73,8 +73,8 @@ def _print_verdict(events: Sequence[Event], violations: Mapping[checker.Property
         f"{len(certificates) - len(set(certificates))} certificate renewals",
     ]
     click.echo(", ".join(totals))
-    for each, title in checker.PROPERTIES.items():
-        messages = violations.get(each, [])
+    for check, title in checker.PROPERTIES.items():
+        messages = violations.get(check, [])
         click.echo(f"FAIL  {title} (violations: {len(messages)})" if messages else f"ok    {title}")
         for message in messages[:MAX_PRINTED_VIOLATIONS]:
             click.echo(f"        {message}")

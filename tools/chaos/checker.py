@@ -53,14 +53,14 @@ def _unprotected(events: Sequence[Event]) -> set[str]:
     A write takes effect between its invocation and its completion. It is therefore safe if it completed before the
     backup started, or was invoked after the restore.
     """
-    durable_at = {each.key: each.durable_at for each in select(events, Completed)}
+    durable_at = {other_event.key: other_event.durable_at for other_event in select(events, Completed)}
     unprotected: set[str] = set()
     backup_index = 0
     for index, event in enumerate(events):
         if isinstance(event, BackupStarted):
             backup_index = index
         elif isinstance(event, Restored):
-            invoked = {each.key for each in select(events[:index], Invoked)}
+            invoked = {other_event.key for other_event in select(events[:index], Invoked)}
             backed_up = _keys(events[:backup_index], Outcome.ACKNOWLEDGED)
             unprotected.update(key for key in invoked - backed_up if durable_at.get(key) == (event.domain,))
     return unprotected
@@ -68,7 +68,7 @@ def _unprotected(events: Sequence[Event]) -> set[str]:
 
 def phantom_writes(events: Sequence[Event]) -> Iterator[str]:
     """A write that was reported as failed is on no replica, and has not run on a node."""
-    seen = set(_executions(events)).union(*(each.keys for each in select(events, Snapshot)))
+    seen = set(_executions(events)).union(*(event.keys for event in select(events, Snapshot)))
     for write in select(events, Completed):
         if write.outcome is Outcome.FAILED and write.key in seen:
             yield f"{write.key} took effect, although its client was told: {write.error}"
@@ -121,7 +121,9 @@ def _is_site_revocation(kind: str, cause: str) -> bool:
 
 def divergences(events: Sequence[Event]) -> Iterator[str]:
     """All replicas of all levels hold the same policies, commands and streams, and all commands have finished."""
-    states = {each.replica: {**each.policies, **each.commands, **each.streams} for each in select(events, Snapshot)}
+    states = {
+        event.replica: {**event.policies, **event.commands, **event.streams} for event in select(events, Snapshot)
+    }
     if len(states) < 2:
         yield "the history has no final states to compare"
     for key in sorted({key for state in states.values() for key in state}):
@@ -186,7 +188,7 @@ def missing_work(events: Sequence[Event]) -> Iterator[str]:
             commands[write.client] += write.key in acknowledged and write.key in executions
         else:
             policies[write.client] += write.key in acknowledged
-    certificates = Counter(each.holder for each in select(events, Certified))
+    certificates = Counter(event.holder for event in select(events, Certified))
     renewals = {holder: count - 1 for holder, count in certificates.items()}
     yield from _shortfalls("acknowledged policies", policies, MIN_POLICIES)
     yield from _shortfalls("executed commands", commands, MIN_COMMANDS)
@@ -206,7 +208,7 @@ def _keys(events: Sequence[Event], outcome: Outcome) -> set[str]:
 
 
 def _executions(events: Sequence[Event]) -> Counter[str]:
-    return Counter(each.key for each in select(events, Executed))
+    return Counter(event.key for event in select(events, Executed))
 
 
 Property = Callable[[Sequence[Event]], Iterator[str]]
@@ -229,4 +231,4 @@ PROPERTIES: Mapping[Property, str] = {
 
 def check(events: Sequence[Event]) -> dict[Property, list[str]]:
     """Returns the violated properties with their messages. The result is empty if the run has passed."""
-    return {each: messages for each in PROPERTIES if (messages := list(each(events)))}
+    return {check: messages for check in PROPERTIES if (messages := list(check(events)))}

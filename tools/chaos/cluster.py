@@ -82,7 +82,7 @@ class Cluster:
         with ExitStack() as proxies, federation:
 
             def link(name: str, addresses: Sequence[str]) -> list[str]:
-                self.links[name] = [proxies.enter_context(LinkProxy(each)) for each in addresses]
+                self.links[name] = [proxies.enter_context(LinkProxy(address)) for address in addresses]
                 return [proxy.endpoint for proxy in self.links[name]]
 
             self._script.write_text(SCRIPT)
@@ -118,7 +118,7 @@ class Cluster:
         elif name in REPLICAS:
             self.federation.start_controller(*REPLICAS[name], module=self._controller_module)
         else:
-            self._start_agent(next(each for each in DOMAINS if name == f"agent/{NODES[each]}"))
+            self._start_agent(next(domain for domain in DOMAINS if name == f"agent/{NODES[domain]}"))
 
     def _start_agent(self, domain: str) -> None:
         federation, node = self.federation, NODES[domain]

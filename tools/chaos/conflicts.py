@@ -33,7 +33,7 @@ def create_conflict(cluster: Cluster, history: History, retry: Retry) -> None:
 def resolve_conflicts(cluster: Cluster, history: History) -> None:
     """Restores the earlier edit of each contested policy. Raises `AssertionError` if a conflict is not listed yet."""
     conflicts = cluster.call(ZONE, ListConflictsRequest(page_size=1000)).conflicts
-    names = {each.resource.rpartition("/")[2]: each.name for each in conflicts}
+    names = {conflict.resource.rpartition("/")[2]: conflict.name for conflict in conflicts}
     for contested in select(history.events(), Contested):
         assert contested.key in names, f"{ZONE} lists no conflict for {contested.key}"
         request = RestoreConflictValueRequest(

@@ -31,7 +31,7 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         attention = client.fetch_all(attention_pb2.ListAttentionItemsRequest())
         conflicts = client.fetch_all(conflict_pb2.ListConflictsRequest()).conflicts
         controllers = client.fetch_all(controller_pb2.ListControllersRequest()).controllers
-    site_policies = tuple(sorted(each.id for each in policies if each.domain == SITE))
+    site_policies = tuple(sorted(policy.id for policy in policies if policy.domain == SITE))
     alerts = [
         (attention_pb2.AttentionKind.Name(item.kind).removeprefix("ATTENTION_KIND_"), f"{item.resource}: {item.cause}")
         for item in attention.items
@@ -40,27 +40,27 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         alerts.append(("UNKNOWN", "the attention queue is incomplete"))
     return Snapshot(
         replica,
-        policies={each.id: f"{each.spec.version} {each.etag}" for each in policies if each.domain != SITE},
-        commands={each.action.run_script.script: _delivery_state(each) for each in commands},
+        policies={policy.id: f"{policy.spec.version} {policy.etag}" for policy in policies if policy.domain != SITE},
+        commands={command.action.run_script.script: _delivery_state(command) for command in commands},
         streams={
-            _stream_name(each): f"{each.applied} {each.chain_hash}"
-            for each in streams
-            if each.stream.lane in SHARED_LANES and each.stream.domain != SITE
+            _stream_name(stream): f"{stream.applied} {stream.chain_hash}"
+            for stream in streams
+            if stream.stream.lane in SHARED_LANES and stream.stream.domain != SITE
         },
         alerts=tuple(alerts),
         conflicts={
-            each.resource.rpartition("/")[2]: tuple(
-                sorted(write.value.fields["version"].string_value for write in each.values)
+            conflict.resource.rpartition("/")[2]: tuple(
+                sorted(write.value.fields["version"].string_value for write in conflict.values)
             )
-            for each in conflicts
+            for conflict in conflicts
         },
         site_policies=None if replica in replicas_of(ZONE) else site_policies,
         verified_ms={
-            each.domain: each.verification.verify_time.ToMilliseconds()
-            for each in controllers
-            if each.verification.HasField("verify_time")
+            controller.domain: controller.verification.verify_time.ToMilliseconds()
+            for controller in controllers
+            if controller.verification.HasField("verify_time")
         },
-        mismatched_peers=tuple(each.domain for each in controllers if each.verification.mismatch),
+        mismatched_peers=tuple(controller.domain for controller in controllers if controller.verification.mismatch),
     )
 
 
@@ -73,7 +73,7 @@ def list_policies(cluster: Cluster, controller_domain: str, domains: Container[s
     for address in context.addresses():
         with Client(replace(context, server=address, retry_for_s=0)) as client:
             policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies
-        keys.update(each.id for each in policies if each.domain in domains)
+        keys.update(policy.id for policy in policies if policy.domain in domains)
     return tuple(sorted(keys))
 
 

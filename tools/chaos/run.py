@@ -70,7 +70,7 @@ class Run:
         self._report(f"starting {len(REPLICAS)} replicas and {len(NODES)} agents; certificates last {life_s:.0f} s")
         with self._cluster.running(life_s), self._background(partial(watch_disks, self._cluster, self._history)):
             writers = workload.writers(self._cluster, self._seed, self._duration_s)
-            with self._background(*(partial(each.run, self._history) for each in writers)):
+            with self._background(*(partial(writer.run, self._history) for writer in writers)):
                 self._wait(self._idle_nodes)
                 self._inject_faults()
                 self._report("waiting for the remaining operations and renewals")
@@ -171,7 +171,7 @@ class Run:
             cluster.destroy(domain)
         cluster.restore(domain)
         others = self._snapshots([name for name in REPLICAS if name not in replicas_of(domain)])
-        self._history.record(Restored(domain, tuple(sorted({key for each in others for key in each.keys}))))
+        self._history.record(Restored(domain, tuple(sorted({key for snapshot in others for key in snapshot.keys}))))
         for name in replicas_of(domain):
             cluster.start(name)
         # Any other controller leaves recovery mode by catching up with its parent.
@@ -194,8 +194,8 @@ class Run:
     def _await_recovery(self) -> None:
         self._history.record(Healed())
         self._await_writes()
-        outcomes = Counter(each.outcome for each in select(self._history.events(), Completed))
-        self._report("  healed; writes so far: " + ", ".join(f"{outcomes[each]} {each}" for each in Outcome))
+        outcomes = Counter(event.outcome for event in select(self._history.events(), Completed))
+        self._report("  healed; writes so far: " + ", ".join(f"{outcomes[outcome]} {outcome}" for outcome in Outcome))
 
     def _await_writes(self) -> None:
         """Waits until the controller of every level has acknowledged a new write."""
@@ -203,9 +203,9 @@ class Run:
 
         def idle_domains() -> list[str]:
             events = self._history.events()[start:]
-            new = {each.key for each in select(events, Invoked)}
-            writers = {each.durable_at[:1] for each in select(events, Completed) if each.key in new}
-            return [f"{each} acknowledges no writes" for each in DOMAINS if (each,) not in writers]
+            new = {event.key for event in select(events, Invoked)}
+            writers = {event.durable_at[:1] for event in select(events, Completed) if event.key in new}
+            return [f"{domain} acknowledges no writes" for domain in DOMAINS if (domain,) not in writers]
 
         self._wait(idle_domains)
 
@@ -234,7 +234,7 @@ class Run:
         while True:
             state = self._snapshots(REPLICAS)
             events = [*self._history.events(), *state]
-            problem = next((message for each in _AT_REST for message in each(events)), "")
+            problem = next((message for check in _AT_REST for message in check(events)), "")
             if not problem or time.monotonic() > deadline_s:
                 break
             if problem != reported:

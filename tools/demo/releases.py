@@ -80,7 +80,7 @@ class Signers:
             ],
             payload_signature={
                 "signature": self._firmware_key.sign(image, ec.ECDSA(hashes.SHA256())),
-                "certificates": [each.public_bytes(Encoding.DER) for each in (signer, self._root)],
+                "certificates": [certificate.public_bytes(Encoding.DER) for certificate in (signer, self._root)],
             },
         )
 

@@ -95,7 +95,7 @@ def secure_boot_event(*, is_on: bool) -> Event:
 def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Path | None = None) -> list[Event]:
     """Returns the events of a boot of Linux, with the programs in a directory, or with invented ones."""
     names = (*LOADERS, kernel)
-    images = [(directory / each).read_bytes() if directory else efi_image(each) for each in names]
+    images = [(directory / name).read_bytes() if directory else efi_image(name) for name in names]
     shim, grub, linux = map(efi_start_event, names, images)
     sbat = variable_data(SHIM_VARIABLE, "SbatLevel", b"sbat,1,2024010900\n")
     return [
@@ -138,9 +138,9 @@ def boot(tpm: Path, log_file: Path, events: Sequence[Event]) -> None:
         if control.recv(4) != bytes(4):
             raise OSError(f"the swtpm at {tpm} cannot be reset")
         connection.call(_Command.STARTUP, (), pack_uint16(0))
-        for each in events:
-            digests = (1).to_bytes(4) + pack_uint16(_SHA256) + each.digest
-            connection.call(_Command.PCR_EXTEND, [each.pcr], digests, [PASSWORD])
+        for event in events:
+            digests = (1).to_bytes(4) + pack_uint16(_SHA256) + event.digest
+            connection.call(_Command.PCR_EXTEND, [event.pcr], digests, [PASSWORD])
         log_file.write_bytes(encode_boot_log(events))
 
 

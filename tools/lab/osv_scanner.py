@@ -55,7 +55,7 @@ def scan(program: Path | str, database: Path, sbom: bytes) -> set[Found]:
     return {
         Found(package["ecosystem"], package["name"], package["version"], advisory["id"])
         for result in json.loads(done.stdout)["results"]
-        for each in result["packages"]
-        for package in [each["package"]]
-        for advisory in each["vulnerabilities"]
+        for entry in result["packages"]
+        for package in [entry["package"]]
+        for advisory in entry["vulnerabilities"]
     }

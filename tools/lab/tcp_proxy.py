@@ -135,7 +135,7 @@ class TcpProxy:
     @property
     def clients(self) -> list[socket.socket]:
         """The sockets of all clients that are connected."""
-        return [each.writers[0].get_extra_info("socket") for each in self._connections]
+        return [connection.writers[0].get_extra_info("socket") for connection in self._connections]
 
     @property
     def connections(self) -> int:

@@ -41,7 +41,7 @@ def grant_tunnel_roles(federation: LocalFederation, user: str) -> None:
             spec = access_pb2.RoleBindingSpec(role=role, members=[f"user:{user}"])
             made = zone.call(access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id=f"{user}-{name}", spec=spec))
         request = access_pb2.ListRoleBindingsRequest(domain=ZONE)
-        wait_until(lambda: made.binding.id in [each.id for each in root.call(request).bindings], "the roles")
+        wait_until(lambda: made.binding.id in [binding.id for binding in root.call(request).bindings], "the roles")
 
 
 def start_node(federation: LocalFederation, node: str, settings: Mapping[str, object], server: str = "") -> None:
@@ -55,4 +55,4 @@ def wait_for_node(federation: LocalFederation, node: str) -> None:
     """Waits until global knows that a node is connected."""
     request = node_pb2.ListNodesRequest(filter="mode = LIVE")
     with user_client(federation) as root:
-        wait_until(lambda: node in [each.id for each in root.call(request).nodes], node, 60)
+        wait_until(lambda: node in [node.id for node in root.call(request).nodes], node, 60)

@@ -45,8 +45,8 @@ def main() -> None:
     parser.add_argument("--agent", action="store_true", help="like --native, but only the agent")
     options = parser.parse_args()
     is_all = not (options.native or options.agent)
-    (native,) = [each for each in architectures() if each.machine == platform.machine()]
-    foreign = [each for each in architectures() if is_all and each != native]
+    (native,) = [architecture for architecture in architectures() if architecture.machine == platform.machine()]
+    foreign = [architecture for architecture in architectures() if is_all and architecture != native]
     _check_tools(foreign)
     # Optional in a clone, but no package may be built without them.
     browser_files.fetch(browser_files.FILES, browser_files.VENDOR)
@@ -59,12 +59,16 @@ def main() -> None:
     version = f"{PROJECT['version']}+git{built:%Y%m%d%H%M%S}"
 
     _add_packaging(CHANGELOG.format(version=version, date=format_datetime(built)))
-    sources = {each.name: shutil.copytree(SOURCE, OUT / each.name / "source") for each in foreign}
+    sources = {
+        architecture.name: shutil.copytree(SOURCE, OUT / architecture.name / "source") for architecture in foreign
+    }
     sources[native.name] = SOURCE
     agent = environments()["node"]
     native_environments = [agent] if options.agent else list(environments().values())
-    wanted = [(each, native, SOURCE) for each in native_environments]
-    _build_environments(native, [*wanted, *((agent, each, sources[each.name]) for each in foreign)])
+    wanted = [(environment, native, SOURCE) for environment in native_environments]
+    _build_environments(
+        native, [*wanted, *((agent, architecture, sources[architecture.name]) for architecture in foreign)]
+    )
 
     _build_debs(SOURCE, *(["--build-profiles=pkg.souverix.agent"] if options.agent else []))
 
@@ -85,8 +89,8 @@ def main() -> None:
 def _check_tools(foreign: Iterable[Architecture]) -> None:
     """Exits with advice if a program is missing."""
     tools = {"dpkg-buildpackage": "dpkg-dev", "dh": "debhelper", "help2man": "help2man", "npm": "npm"}
-    for each in foreign:
-        system = f"{each.machine}-linux-gnu"
+    for architecture in foreign:
+        system = f"{architecture.machine}-linux-gnu"
         tools |= {"rpmbuild": "rpm", f"{system}-strip": f"binutils-{system.replace('_', '-')}"}
     if missing := [package for tool, package in tools.items() if not shutil.which(tool)]:
         sys.exit(f"packages: run apt-get install --no-install-recommends {' '.join(missing)}")

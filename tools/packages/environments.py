@@ -111,7 +111,7 @@ class Environment:
     def _contains(self, file: PurePosixPath) -> bool:
         """Whether a file is within one of its packages, or directly in a package around one."""
         folders = [PurePosixPath(*package.split(".")) for package in self.packages]
-        return any(file.is_relative_to(each) or file.parent == each.parent for each in folders)
+        return any(file.is_relative_to(folder) or file.parent == folder.parent for folder in folders)
 
 
 def environments() -> dict[str, Environment]:

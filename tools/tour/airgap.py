@@ -70,13 +70,13 @@ class Stick:
         if look:
             bundle, key = f"{program('souverixctl')} bundle", stage.federation.public_key(source)
             await run_checked(stage, f"{bundle} inspect {display_path(path)}")
-            told = await run_checked(stage, f"{bundle} verify {display_path(path)} --exporter-key {key}")
-            expect("valid" in told, f"bundle verification failed: {told}")
+            output = await run_checked(stage, f"{bundle} verify {display_path(path)} --exporter-key {key}")
+            expect("valid" in output, f"bundle verification failed: {output}")
         bring = f"{souverixctl(stage, to)} bundle import --yes {display_path(path)}"
-        told = await run_checked(stage, bring, quiet=quiet)
-        expect(bool(APPLIED.search(told)), f"the bundle was not applied: {told}")
+        output = await run_checked(stage, bring, quiet=quiet)
+        expect(bool(APPLIED.search(output)), f"the bundle was not applied: {output}")
         if quiet:
-            stage.display.happened(told)
+            stage.display.happened(output)
         return path
 
 

@@ -96,8 +96,8 @@ async def write_on_both_sides(stage: TourEnvironment) -> None:
         stage.display.happened(f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}")
     else:
         raise StepFailed(f"{ZONE_A2} changed a policy in {ZONE_A1}, but the write should have been rejected")
-    refused = [r for r in await fetch_denials(sister, ZONE_A2) if r.principal == sister.context.principal]
-    expect(len(refused) == 1, f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(refused)}")
+    rejection = [r for r in await fetch_denials(sister, ZONE_A2) if r.principal == sister.context.principal]
+    expect(len(rejection) == 1, f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(rejection)}")
     stage.display.happened(f"the rejection is recorded in the audit log of {ZONE_A2}")
     rows = []
     for where, client in ((ZONE_A1, zone), (REGION_A, region), (GLOBAL, stage.client(GLOBAL))):

@@ -106,8 +106,8 @@ async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> Check
     """Looks whether all nodes run a version."""
     versions = {node: await _version(client, node) for node in nodes}
     done = all(running == version for running in versions.values())
-    told = ", ".join(f"{node} {running or 'nothing'}" for node, running in versions.items())
-    return CheckResult(told, done or None)
+    description = ", ".join(f"{node} {running or 'nothing'}" for node, running in versions.items())
+    return CheckResult(description, done or None)
 
 
 async def _begun(client: AsyncClient, nodes: Iterable[str], version: str) -> CheckResult[bool]:

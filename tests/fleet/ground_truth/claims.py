@@ -206,7 +206,7 @@ def _runs_reported_version(node: node_pb2.Node, state: NodeState) -> bool:
 
 
 def _get_reported_load(node: node_pb2.Node) -> int | None:
-    loads = (each.values["load"] for each in node.actual_state.components if "load" in each.values)
+    loads = (component.values["load"] for component in node.actual_state.components if "load" in component.values)
     return next(map(int, loads), None)
 
 

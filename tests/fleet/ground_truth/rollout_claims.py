@@ -122,7 +122,7 @@ class RolloutChecker:
 
     def _read_declared_versions(self) -> dict[str, str]:
         reply = self._api.ListPolicyRevisions(policy_pb2.ListPolicyRevisionsRequest(name=POLICY))
-        return {each.id: each.spec.components["app"].target_version for each in reply.revisions}
+        return {revision.id: revision.spec.components["app"].target_version for revision in reply.revisions}
 
     def _has_done(self, node_id: str, source: str, version: str) -> bool:
         """Returns whether a node has restarted since the job `source` was created, or else has ever run `version`."""

@@ -51,7 +51,7 @@ class Theft:
 
     def __init__(self, world: World, domain: str, rng: random.Random) -> None:
         self._world, self._fleet, self._domain, self._rng = world, world.fleet, domain, rng
-        self._subtree = {each for each in world.controllers if domain in _list_path(each)}
+        self._subtree = {controller for controller in world.controllers if domain in _list_path(controller)}
         self._markers: list[str] = []
         #: The markers that the revocation leaves valid.
         self._kept: set[str] = set()
@@ -224,7 +224,7 @@ class Theft:
                 if error.code() not in NO_ANSWER:
                     raise
         for node_id, homes in self._world.truth.homes.items():
-            versions = [each.version for each in self._world.truth.get_states(node_id, 0, time.time())]
+            versions = [state.version for state in self._world.truth.get_states(node_id, 0, time.time())]
             if not homes & self._subtree:
                 _require_only(set(), versions, f"{node_id}, outside the stolen subtree,")
             elif AFTER_REPLACEMENT in versions:
@@ -246,7 +246,7 @@ class Theft:
 
     def _check_controller(self, controller: Controller) -> None:
         name, api = controller.name, self._connect(controller)
-        for domain in (each.id for each in api.ListDomains(domain_pb2.ListDomainsRequest()).domains):
+        for domain in (domain.id for domain in api.ListDomains(domain_pb2.ListDomainsRequest()).domains):
             listed = api.ListPolicies(policy_pb2.ListPoliciesRequest(domain=domain)).policies
             ids = [policy.id for policy in listed if policy.name.startswith(f"domains/{domain}/")]
             if AFTER_REPLACEMENT in ids:

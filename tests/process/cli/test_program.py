@@ -51,20 +51,20 @@ print(*sys.modules, file=sys.stderr)
     ],
 )
 def test_libraries_are_imported_lazily(arguments: tuple[str, ...], needless: set[str]) -> None:
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", LOADED, *arguments], capture_output=True, text=True, check=True, timeout=DEADLINE_S
     )
-    loaded = set(ran.stderr.split())
+    loaded = set(result.stderr.split())
     assert "click" in loaded
     assert not loaded & needless
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_scripts_invoke_the_cli(shell: str) -> None:
-    ran = real_run("completion", shell)
-    assert ran.returncode == ExitCode.OK
-    assert COMPLETION_VARIABLE in ran.stdout
-    assert PROGRAM in ran.stdout
+    result = real_run("completion", shell)
+    assert result.returncode == ExitCode.OK
+    assert COMPLETION_VARIABLE in result.stdout
+    assert PROGRAM in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -77,12 +77,12 @@ def test_completion_scripts_invoke_the_cli(shell: str) -> None:
     ],
 )
 def test_bash_completion_offers_matching_candidates(words: str, offered: set[str]) -> None:
-    ran = real_run(
+    result = real_run(
         environment=MappingProxyType(
             {COMPLETION_VARIABLE: "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(len(words.split()) - 1)}
         )
     )
-    assert {line.partition(",")[2] for line in ran.stdout.splitlines()} == offered
+    assert {line.partition(",")[2] for line in result.stdout.splitlines()} == offered
 
 
 def test_the_bash_script_is_valid_bash() -> None:
@@ -120,10 +120,10 @@ def test_broken_pipe_exits_without_a_traceback() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     try:
-        ran = subprocess.run(
+        result = subprocess.run(
             [*COMMAND, "--version"], stdout=writer, stderr=subprocess.PIPE, check=False, timeout=DEADLINE_S
         )
     finally:
         os.close(writer)
-    assert ran.returncode == ExitCode.FAILED
-    assert ran.stderr == b""
+    assert result.returncode == ExitCode.FAILED
+    assert result.stderr == b""

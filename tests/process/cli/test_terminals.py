@@ -55,8 +55,8 @@ async def test_color_is_used_only_on_terminals_that_allow_it(
 @pytest.mark.parametrize("terminal", ["xterm", "dumb", "unknown"])
 async def test_ids_are_never_truncated(serve: Serve, controller: ScriptedController, terminal: str) -> None:
     nodes = [node("n" * 63), node("m" * 63)]
-    for each in nodes:
-        each.actual_state.components.add(name="app", version="v" * 60)
+    for other_node in nodes:
+        other_node.actual_state.components.add(name="app", version="v" * 60)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
     seen = await asyncio.to_thread(
         on_terminal, "get", "nodes", "--server", await serve(controller), TERM=terminal, COLUMNS="40"

@@ -80,7 +80,7 @@ def form_fields(page: httpx.Response) -> dict[str, str]:
         r'<textarea [^>]*name="([\w-]+)"[^>]*>([^<]*)',
         r'(?s)<select [^>]*name="([\w-]+)"(?:(?!</select).)*value="([^"]*)" selected',
     )
-    return {name: html.unescape(value) for each in patterns for name, value in re.findall(each, page.text)}
+    return {name: html.unescape(value) for pattern in patterns for name, value in re.findall(pattern, page.text)}
 
 
 def visible_text(page: httpx.Response) -> str:

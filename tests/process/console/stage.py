@@ -151,7 +151,7 @@ class SampleFederation:
         parent = self.federation.plan(domain).parent
         for here, there in ((domain, parent), (parent, domain)):
             peers = self.client(ADMIN, here).call(controller_pb2.ListPeersRequest()).peers
-            peer = next(each for each in peers if each.controller == f"{there}-control")
+            peer = next(peer for peer in peers if peer.controller == f"{there}-control")
             yield peer.state == controller_pb2.PEER_STATE_DISCONNECTED
         request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
         for above in (parent, TOP):
@@ -161,7 +161,7 @@ class SampleFederation:
         listing = outage_pb2.ListOutagesRequest(name=f"domains/{domain}")
         for at in (domain, TOP):
             outages = self.client(ADMIN, at).call(listing).outages
-            yield any(not each.HasField("end_time") for each in outages)
+            yield any(not outage.HasField("end_time") for outage in outages)
 
     def request_enrollment(self, domain: str, *nodes: str) -> None:
         """Has machines ask to join a zone. They do not wait for the approval."""
@@ -173,8 +173,8 @@ class SampleFederation:
         command += ["--root-fingerprint", self.federation.certificates.root_fingerprint]
         for node in nodes:
             tls = self.federation.directory / node
-            ran = forked_programs.run([*command, "--node", node, "--tls", tls])
-            assert "approv" in ran.stdout + ran.stderr, ran
+            result = forked_programs.run([*command, "--node", node, "--tls", tls])
+            assert "approv" in result.stdout + result.stderr, result
 
 
 @contextmanager
@@ -278,7 +278,7 @@ def _write_on_both_sides(stage: SampleFederation) -> None:
     request = conflict_pb2.ListConflictsRequest(domain=HARBOUR)
     clients = [stage.client(ADMIN, at) for at in (HARBOUR, REGION, TOP)]
     wait_until(
-        lambda: all(len(each.call(request).conflicts) == len(CONTESTED) for each in clients),
+        lambda: all(len(client.call(request).conflicts) == len(CONTESTED) for client in clients),
         "the conflicts at all levels",
     )
 

@@ -61,7 +61,8 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleHarness
         top = ctl(TOP, "operator")
         top("create", "role-binding", TOP, "--role", "viewer", "--member", "user:guest")
         people = [
-            stack.enter_context(open_user_console(each)) for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
+            stack.enter_context(open_user_console(controller))
+            for controller in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
         ]
         found = ConsoleHarness(top, link, *people)
         for node in (FIRST, SECOND, THIRD, GATEWAY):

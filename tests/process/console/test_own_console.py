@@ -136,7 +136,7 @@ def test_links_in_a_historical_view_preserve_its_timestamp(harness: ConsoleHarne
             assert "/do/" not in page.text
             shown[path] = page.text
             found = re.findall(r'<a (?!class="(?:now|theme|skip)")[^>]*href="([^"]*)"', page.text)
-            for link in (page.url.join(html.unescape(each)) for each in found):
+            for link in (page.url.join(html.unescape(href)) for href in found):
                 links.setdefault(link.path, str(link))
         assert "3 nodes" in re.sub(r"<[^>]+>", "", shown[f"/domains/{TOP}/nodes"])
         assert "can only show the current state" in shown[f"/domains/{TOP}/software"]
@@ -184,9 +184,9 @@ def test_action_runs_only_after_confirmation(harness: ConsoleHarness) -> None:
         assert 'role="status"' in done.text
         assert 'role="status"' not in browser.get(ROLLOUT_PAGE).text
     wait_until(partial(_is_paused, harness), "the pause")
-    refused = {**form, "name": "domains/nowhere/policies/gateway"}
+    rejection = {**form, "name": "domains/nowhere/policies/gateway"}
     with harness.browser() as browser:
-        assert "Cannot perform this action" in browser.get("/do/pause-rollout", params=refused).text
+        assert "Cannot perform this action" in browser.get("/do/pause-rollout", params=rejection).text
 
 
 def _is_paused(harness: ConsoleHarness) -> bool:

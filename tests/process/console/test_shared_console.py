@@ -117,10 +117,10 @@ def shared_console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedC
 
 def test_sign_in_redirects_to_the_original_page(shared_console: SharedConsole) -> None:
     with shared_console.browser() as browser:
-        refused = browser.get("/nodes/n1?at=")
-        assert refused.status_code == 403
-        assert "n1" not in re.sub(r"<[^>]+>", "", refused.text)
-        link = re.search(r'href="(/sign-in[^"]+)"', refused.text)
+        rejection = browser.get("/nodes/n1?at=")
+        assert rejection.status_code == 403
+        assert "n1" not in re.sub(r"<[^>]+>", "", rejection.text)
+        link = re.search(r'href="(/sign-in[^"]+)"', rejection.text)
         assert link is not None
         begun = browser.get(link[1], follow_redirects=False)
         page = browser.get(f"{begun.headers['location']}&user=alice")
@@ -152,8 +152,8 @@ def test_callback_for_another_browser_is_rejected(shared_console: SharedConsole)
     with shared_console.browser() as mine, shared_console.browser() as other:
         answer = mine.get(provider_page(mine, "mallory"), follow_redirects=False)
         for _ in range(2):
-            refused = other.get(answer.headers["location"])
-            assert "was started in another browser" in refused.text
+            rejection = other.get(answer.headers["location"])
+            assert "was started in another browser" in rejection.text
             provider_page(other, "alice")
         assert other.get("/").status_code == 403
 
@@ -191,7 +191,7 @@ def test_cross_site_form_submission_has_no_effect(shared_console: SharedConsole)
         """What the audit log says that alice has changed."""
         entries = shared_console.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
         records = (entry["record"] for entry in entries)
-        return [each["action"] for each in records if each["principal"] == "oidc:alice@corp"]
+        return [record["action"] for record in records if record["principal"] == "oidc:alice@corp"]
 
     with shared_console.browser("alice") as alice, shared_console.browser("bob") as bob:
         form = form_fields(alice.get(PAUSE, params=ROLLOUT))
@@ -247,8 +247,8 @@ def test_certificate_users_sign_in_through_the_cli(shared_console: SharedConsole
 def test_sign_in_fails_if_the_controller_rejects_the_token(shared_console: SharedConsole) -> None:
     with shared_console.browser() as browser:
         for headers in ({}, {"Authorization": "Bearer a.b.c"}):
-            refused = browser.post("/hand-over", headers=headers)
-            assert refused.status_code == 403
+            rejection = browser.post("/hand-over", headers=headers)
+            assert rejection.status_code == 403
 
 
 def test_browser_signs_in_and_sign_out_applies_to_every_open_page(

@@ -64,7 +64,7 @@ async def test_complete_segments_are_copied_before_anything_is_removed(
     await retained.copy_all()
 
     store = from_url(place if "://" in place else Path(place).as_uri())
-    stored = [each["path"] for batch in obstore.list(store) for each in batch]
+    stored = [stored["path"] for batch in obstore.list(store) for stored in batch]
     assert sorted(stored) == sorted(files)
     for name in stored:
         assert bytes(obstore.get(store, name).bytes()) == files[name]

@@ -26,19 +26,19 @@ async def test_modified_byte_in_etcd_is_detected(
     etcd.start()
     access = EtcdAccess(endpoints=[etcd.endpoint])
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root(lambda: EtcdLog(access, PREFIX))
+        root = await federation.start_root(lambda: EtcdLog(access, PREFIX))
         record = audit_pb2.AuditRecord(principal="user:alice", message="nothing to see here")
         for _ in range(6):
-            await top.submit(lambda p: write_audit(p, record, domain="global"))
+            await root.submit(lambda p: write_audit(p, record, domain="global"))
         client = Etcd(access)
         await client.open()
-        key = KeyLayout(PREFIX).commit_key(top.state.next_offset - 3)
+        key = KeyLayout(PREFIX).commit_key(root.state.next_offset - 3)
         stored = (await client.range(key)).kvs[0].value
         await client.txn([], [put(key, stored.replace(b"to see", b"to sEe"))], [])
         await client.close()
 
         request = audit_pb2.VerifyAuditRequest()
-        steps = [step async for step in top.api.verify_audit(request, as_caller())]
+        steps = [step async for step in root.api.verify_audit(request, as_caller())]
 
         faults = {s.stream.stream.lane: s.stream.error for s in steps if s.stream.error}
         assert set(faults) == {stream_pb2.LANE_AUDIT, stream_pb2.LANE_UNSPECIFIED}

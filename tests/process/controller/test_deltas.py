@@ -22,9 +22,11 @@ from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, ser
 class Top:
     """The root's controller, as machines of its domains see it."""
 
-    def __init__(self, place: Controller) -> None:
-        self._place, host = place, place.host
-        self._methods = PayloadMethods(place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
+    def __init__(self, controller: Controller) -> None:
+        self._place, host = controller, controller.host
+        self._methods = PayloadMethods(
+            controller.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None
+        )
 
     async def publish(self, number: int, owner: str, component: str = "c") -> str:
         """Uploads a release for a domain, and declares it there. Returns its digest."""
@@ -48,7 +50,7 @@ class Top:
 
     async def download(self, domain: str, digest: str) -> None:
         request = payload_pb2.DownloadPayloadRequest(digest=digest)
-        assert [each async for each in self._methods.download_payload(request, _node_of(domain))]
+        assert [reply async for reply in self._methods.download_payload(request, _node_of(domain))]
 
 
 def _node_of(domain: str) -> Caller:

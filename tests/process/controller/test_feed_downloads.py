@@ -42,11 +42,11 @@ async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(tmp
     async with await asyncio.start_server(mirror.answer, "127.0.0.1") as server, run_controller_tree(tmp_path) as tree:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/all.zip?token=secret"
         source = AdvisorySourceSection("pypi", url, interval_hours=0.1 / 3600)
-        top = tree.add("global")
-        top.config = replace(top.config, advisories=AdvisoriesSection(sources=(source,)))
+        root = tree.add("global")
+        root.config = replace(root.config, advisories=AdvisoriesSection(sources=(source,)))
         await tree.start()
-        feeds = top.host.get(LiveFeeds)
-        await wait_for_feed_items(top, "source pypi: the server returned HTTP 404")
+        feeds = root.host.get(LiveFeeds)
+        await wait_for_feed_items(root, "source pypi: the server returned HTTP 404")
         mirror.status, mirror.header = 302, "Location: http://mirror.invalid/all.zip"
         await until(lambda: "non-TLS URL" in str(feeds.problems), "the refusal")
         mirror.header = "Location: /again"
@@ -57,13 +57,13 @@ async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(tmp
 
         mirror.body = pypi_archive(1, 1)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
-        await wait_for_feed_items(top, "PyPI has no data after 2024-01-01")
+        await wait_for_feed_items(root, "PyPI has no data after 2024-01-01")
         request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
-        (entry,) = (await top.stub.ListAuditEntries(request)).entries
+        (entry,) = (await root.stub.ListAuditEntries(request)).entries
         assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
         assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
-        gauges = [each for read in top.host.gauge_readers for each in read() if each[0] is FEED_AGE]
-        assert [(each[1] > 365 * 86_400, each[2:]) for each in gauges] == [(True, ("PyPI",))]
+        gauges = [gauge for read in root.host.gauge_readers for gauge in read() if gauge[0] is FEED_AGE]
+        assert [(gauge[1] > 365 * 86_400, gauge[2:]) for gauge in gauges] == [(True, ("PyPI",))]
         new = osv_record("NEW", osv_affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
         mirror.body = pypi_archive(1, 1, new)
-        await wait_for_feed_items(top)
+        await wait_for_feed_items(root)

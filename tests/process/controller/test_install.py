@@ -55,7 +55,7 @@ def test_files_created_by_init_are_accessible_only_to_the_service(root: Path) ->
     assert init(root).exit_code == 0
     data_dir, settings = root / "lib/global", root / "etc/global.toml"
     its = (root / "backups/souverix", data_dir, *data_dir.rglob("*"))
-    assert {each.stat().st_uid for each in its} == {SERVICE.pw_uid}
+    assert {path.stat().st_uid for path in its} == {SERVICE.pw_uid}
     assert (settings.stat().st_uid, stat.S_IMODE(settings.stat().st_mode)) == (0, 0o640)
     [loaded] = load_as_service(settings, find_service(settings))[1].findings
     assert loaded.message.endswith("loaded as user nobody")
@@ -75,8 +75,8 @@ def test_root_does_not_follow_a_symlinked_data_directory(root: Path) -> None:
     os.chown(root / "lib", SERVICE.pw_uid, SERVICE.pw_gid)
     (root / "of-root").mkdir()
     (root / "lib/global").symlink_to(root / "of-root")
-    refused = init(root)
-    assert (refused.exit_code, "Permission denied" in refused.stderr) == (1, True)
+    rejection = init(root)
+    assert (rejection.exit_code, "Permission denied" in rejection.stderr) == (1, True)
     assert ((root / "of-root").stat().st_uid, os.listdir(root / "of-root")) == (0, [])
 
 
@@ -145,7 +145,7 @@ def test_restore_gives_the_service_ownership_of_the_data_and_prints_its_unit(
             sources = BackupSources(running.replica, running.blobs, running.payloads.store, settings)
             maker = BackupBuilder(sources, None)
             await maker.prepare()
-            (root / "backup").write_bytes(b"".join([each async for each in maker.chunks()]))
+            (root / "backup").write_bytes(b"".join([chunk async for chunk in maker.chunks()]))
 
     assert init(root).exit_code == 0
     settings, secret = root / "etc/global.toml", root / "etc/hook.secret"
@@ -164,8 +164,8 @@ def test_restore_gives_the_service_ownership_of_the_data_and_prints_its_unit(
     words = [root / "backup", "--config", settings, "--key-file", key]
     restored = CliRunner().invoke(restore.restore_command, list(map(str, words)))
     assert "next step: systemctl enable --now souverix-controller@global\n" in restored.output
-    assert {each.stat().st_uid for each in (root / "lib").rglob("*")} == {SERVICE.pw_uid}
-    assert {each.stat().st_uid for each in (root / "etc").iterdir()} == {0}
+    assert {path.stat().st_uid for path in (root / "lib").rglob("*")} == {SERVICE.pw_uid}
+    assert {path.stat().st_uid for path in (root / "etc").iterdir()} == {0}
     assert stat.S_IMODE(secret.stat().st_mode) == 0o640
     [loaded] = load_as_service(settings, find_service(settings))[1].findings
     assert loaded.message.endswith("loaded as user nobody")

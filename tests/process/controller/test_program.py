@@ -80,11 +80,11 @@ def test_every_service_is_exposed_through_reflection_and_health_checks(
     process = start(start_process, create_root_files)
     process.wait_for_log('"serving"')
     with grpc.insecure_channel(create_root_files.address("global")) as channel:
-        asked = reflection_pb2.ServerReflectionRequest(list_services="")
+        request = reflection_pb2.ServerReflectionRequest(list_services="")
         reflection: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
-        reflected = reflection.ServerReflectionInfo(iter([asked]), timeout=DEADLINE_S)
-        told = [each.name for each in next(reflected).list_services_response.service]
-        ours = [name for name in told if name.startswith("souverix.")]
+        reflected = reflection.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S)
+        services = [service.name for service in next(reflected).list_services_response.service]
+        ours = [name for name in services if name.startswith("souverix.")]
         assert set(ours) == {
             service.full_name
             for file in API_MODULES
@@ -97,9 +97,9 @@ def test_every_service_is_exposed_through_reflection_and_health_checks(
             reply = health.Check(asked_of, timeout=DEADLINE_S)
             assert reply.status == health_pb2.HealthCheckResponse.SERVING
         unknown: Callable[..., bytes] = channel.unary_unary(f"/{ours[0]}/NoSuchMethod")
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as exc_info:
             unknown(b"", timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+        assert exc_info.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
 def test_health_command_exit_code_reflects_readiness(

@@ -48,7 +48,7 @@ class OidcHarness:
 
     def items(self) -> list[tuple[Severity, str]]:
         [signal] = self.people.signals()
-        return [(each.severity, each.message) for each in check_provider_keys(signal, "c", "d", 0)]
+        return [(key.severity, key.message) for key in check_provider_keys(signal, "c", "d", 0)]
 
 
 @contextlib.asynccontextmanager
@@ -129,7 +129,7 @@ async def test_site_that_starts_offline_uses_cached_keys_and_reports_it(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "expected_text"),
     [
         ({"issuer": "https://another.example"}, "does not match access.oidc.issuer"),
         ({"jwks_uri": "http://192.0.2.1/keys"}, "does not use TLS"),
@@ -138,14 +138,14 @@ async def test_site_that_starts_offline_uses_cached_keys_and_reports_it(tmp_path
     ],
 )
 async def test_keys_from_an_untrusted_response_are_ignored(
-    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, str], says: str
+    provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, str], expected_text: str
 ) -> None:
     description = provider.description() | changes
     monkeypatch.setattr(provider, "description", lambda: description)
     async with run_oidc_harness(provider, tmp_path) as site:
         [(severity, message)] = await until(site.items, "the item")
         assert severity is Severity.HIGH
-        assert says in message
+        assert expected_text in message
         assert not site.accepts()
 
 

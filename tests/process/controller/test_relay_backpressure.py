@@ -35,14 +35,14 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
         stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
     await relay.say(deposit=deposit(build_report(1, "v1")))
     await until(lambda: controller.body(ROOT, "nodes/n1", ACTUAL_STATE))
-    said = 0
+    notifications = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while controller.host.relay_links.streams:
-                said += 1
-                await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
+                notifications += 1
+                await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=notifications))
         await until(lambda: not controller.host.relay_links.streams)
-    assert said > MAX_QUEUED_RESPONSES - FRAMES
+    assert notifications > MAX_QUEUED_RESPONSES - FRAMES
     again = ScriptedRelay(controller)
     await again.greet()
     offset = controller.replica.state.next_offset

@@ -19,7 +19,7 @@ async def test_signing_queue_has_a_size_limit_and_a_timeout(monkeypatch: pytest.
     *late, surplus = await asyncio.gather(*calls, return_exceptions=True)
     monkeypatch.setattr(signing_queue, "MAX_WAIT_S", 60)
     back.set()
-    assert all("signing timed out after" in str(each) for each in late)
+    assert all("signing timed out after" in str(error) for error in late)
     assert "signing requests are already queued" in str(surplus)
     assert "too slow" in queue.problem
     # Nothing more is signed for those who have given up.

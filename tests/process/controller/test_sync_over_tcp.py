@@ -85,7 +85,7 @@ async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Con
     async with TcpProxy("127.0.0.1", port) as slow, TcpProxy("127.0.0.1", port) as quick:
         zone_plan = tree.add("zone", "global", dial=slow.endpoint)
         await tree.start()
-        top, zone = tree["global"], tree["zone"]
+        root, zone = tree["global"], tree["zone"]
         await until(zone.session_up, "the first session")
         slow.stall()
         for number in range(20):
@@ -96,12 +96,12 @@ async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Con
         assert parent is not None
         object.__setattr__(parent, "addresses", (quick.endpoint,))
         await zone.start()
-        await until(lambda: top.knows("zone", "held-19"), "all writes by the new connection")
-        before = {s: h.chain_hash for s, h in top.replica.state.streams.items()}
+        await until(lambda: root.knows("zone", "held-19"), "all writes by the new connection")
+        before = {s: h.chain_hash for s, h in root.replica.state.streams.items()}
         slow.heal()
         await zone.create_policy("zone", "after")
-        await until(lambda: top.knows("zone", "after"), "a write after the late ones")
+        await until(lambda: root.knows("zone", "after"), "a write after the late ones")
         await until(lambda: slow.connections == 0, "the end of the old connection")
-        assert top.replica.state.streams.keys() >= before.keys()
-        assert not top.replica.state.evidence
+        assert root.replica.state.streams.keys() >= before.keys()
+        assert not root.replica.state.evidence
         await tree.stop()

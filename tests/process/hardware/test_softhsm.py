@@ -38,7 +38,7 @@ def test_every_key_type_can_sign_and_is_not_extractable(hsm: SoftHsm) -> None:
     listed = hsm.tool("--pin", PIN, "--list-objects", "--type", "privkey").splitlines()
     access = [line.partition(":")[2].strip().split(", ") for line in listed if "Access:" in line]
     assert len(access) == len(keys)
-    assert all("sensitive" in each and "extractable" not in each for each in access)
+    assert all("sensitive" in line and "extractable" not in line for line in access)
 
 
 def test_import_over_a_different_key_fails_and_preserves_that_key(hsm: SoftHsm) -> None:
@@ -51,9 +51,9 @@ def test_import_over_a_different_key_fails_and_preserves_that_key(hsm: SoftHsm) 
 def test_a_wrong_pin_is_tried_once(hsm: SoftHsm) -> None:
     hsm.pin_file.write_text("not-the-pin\n")
     for is_tried in (True, False):
-        with pytest.raises(KeyUnavailable, match="incorrect PIN") as caught:
+        with pytest.raises(KeyUnavailable, match="incorrect PIN") as exc_info:
             ensure_ca_key(hsm.uri("a"))
-        assert "not-the-pin" not in str(caught.value)
+        assert "not-the-pin" not in str(exc_info.value)
         assert ("user PIN count low" in hsm.tool("--list-slots")) is is_tried
         hsm.tool("--pin", PIN, "--list-objects")  # A login resets the count.
     hsm.pin_file.write_text(PIN)

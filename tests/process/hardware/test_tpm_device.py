@@ -203,7 +203,7 @@ def test_derived_endorsement_keys_match_other_tools(new_tpm: NewTpm, tmp_path: P
     swtpm = new_tpm(state=tmp_path)
     tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
     with open_connection(swtpm.path, DEADLINE_S) as connection:
-        theirs = [Public.parse(connection.read_public(each.handle)) for each in ENDORSEMENT_PROFILES.values()]
+        theirs = [Public.parse(connection.read_public(profile.handle)) for profile in ENDORSEMENT_PROFILES.values()]
     swtpm.clear()
     assert tool(swtpm, "getcap", "handles-persistent") == b""
     assert [key.public for key in swtpm.tpm.endorsement_keys()] == theirs
@@ -251,11 +251,11 @@ async def test_tpm_calls_never_block_the_event_loop(new_tpm: NewTpm) -> None:
 
 def test_call_queue_is_limited() -> None:
     tpm, go_on = Tpm("none"), threading.Event()
-    *accepted, refused = [tpm.submit(go_on.wait) for _ in range(MAX_WAITING_CALLS + 1)]
+    *accepted, rejection = [tpm.submit(go_on.wait) for _ in range(MAX_WAITING_CALLS + 1)]
     assert accepted.pop(1).cancel()
     go_on.set()
-    assert isinstance(refused.exception(), TpmUnavailableError)
-    assert all(each.result() for each in accepted)
+    assert isinstance(rejection.exception(), TpmUnavailableError)
+    assert all(task.result() for task in accepted)
     assert tpm.submit(go_on.wait).result()
 
 

@@ -41,16 +41,16 @@ class AttackedFederation:
         found = {}
         for domain in (ROOT, "edge-zone-a1"):
             request = controller_pb2.ListStreamsRequest(domain=domain)
-            for held in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
-                if lane_of(held) != "audit":
-                    found[domain, held.stream.controller, lane_of(held)] = held.applied
+            for stream_state in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
+                if lane_of(stream_state) != "audit":
+                    found[domain, stream_state.stream.controller, lane_of(stream_state)] = stream_state.applied
         return found
 
     def audit_entries(self) -> int:
         """Returns the number of audit entries that the root wrote for its own domain."""
         request = controller_pb2.ListStreamsRequest(domain=ROOT)
-        held = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
-        return sum(s.received for s in held if lane_of(s) == "audit")
+        stream_state = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
+        return sum(s.received for s in stream_state if lane_of(s) == "audit")
 
     def forger(self, incarnation: str = "1") -> Forger:
         """Makes runs with the child's key, which the root knows."""

@@ -146,19 +146,19 @@ def _bad_values(field: Any) -> list[Any]:
 def test_every_method_returns_a_clean_status_for_garbage_input(
     attacked: AttackedFederation, method: MethodDescriptor
 ) -> None:
-    refused = _call(attacked, method, b"\xff\xff\xff")
-    assert refused is not None
-    assert refused.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert error_reason(refused) == "MALFORMED"
-    refused = _call(attacked, method, bytes(4 * 1024 * 1024 + 1))
-    assert refused is not None
-    assert refused.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    rejection = _call(attacked, method, b"\xff\xff\xff")
+    assert rejection is not None
+    assert rejection.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert error_reason(rejection) == "MALFORMED"
+    rejection = _call(attacked, method, bytes(4 * 1024 * 1024 + 1))
+    assert rejection is not None
+    assert rejection.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     for request in _requests(method):
-        refused = _call(attacked, method, request.SerializeToString(), QUIET_S)
-        if refused is not None:
-            assert refused.code() in CLEAN, (str(request)[:200], refused)
-            assert error_reason(refused), (str(request)[:200], refused)
-            assert len(refused.details() or "") > 10
+        rejection = _call(attacked, method, request.SerializeToString(), QUIET_S)
+        if rejection is not None:
+            assert rejection.code() in CLEAN, (str(request)[:200], rejection)
+            assert error_reason(rejection), (str(request)[:200], rejection)
+            assert len(rejection.details() or "") > 10
 
 
 def test_undecodable_frame_terminates_the_rpc(attacked: AttackedFederation) -> None:
@@ -238,19 +238,19 @@ def test_input_over_the_limits_is_rejected_with_a_reason(
     attacked: AttackedFederation, method: str, request_: Message
 ) -> None:
     stub = getattr(attacked.root.stub, method)
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as exc_info:
         stub(request_, timeout=DEADLINE_S, metadata=PRINCIPAL)
-    assert refused.value.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND)
-    assert error_reason(refused.value)
+    assert exc_info.value.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND)
+    assert error_reason(exc_info.value)
 
 
 @pytest.mark.parametrize("principal", ["nobody", "user:", "user:a b", "USER:a", "user:" + "x" * 200])
 def test_malformed_principal_is_rejected(attacked: AttackedFederation, principal: str) -> None:
     for policy in ("p1", "../p1"):
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as exc_info:
             attacked.root.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=(("souverix-principal", principal),))
-        assert refused.value.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
+        assert exc_info.value.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: AttackedFederation) -> None:

@@ -18,10 +18,10 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
     """Waits to be sent away for this reason; the message."""
-    said = child.wait_for("goodbye").goodbye
-    assert said.reason == reason, said
+    goodbye = child.wait_for("goodbye").goodbye
+    assert goodbye.reason == reason, goodbye
     assert list(child.frames()) == []
-    return str(said.message)
+    return str(goodbye.message)
 
 
 def test_frame_before_the_handshake_closes_the_session(attacked: AttackedFederation) -> None:

@@ -53,9 +53,9 @@ def test_ca_without_delegation_cannot_have_subordinate_cas(certificate_tree: Cer
     assert verify_chain(presented, certificate_tree.root.certificates, at)
     below = create_child_ca(zone, "cluster-1", at)
     presented = (issue_certificate(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         verify_chain(presented, certificate_tree.root.certificates, at)
-    assert refused.value.reason is Reason.OUT_OF_SCOPE
+    assert exc_info.value.reason is Reason.OUT_OF_SCOPE
     assert not openssl_verifies(tmp_path, certificate_tree, presented)
 
 

@@ -53,7 +53,7 @@ class Node:
         self.home, self.controller = path / "home", controller
 
     def state(self) -> node_pb2.ActualState:
-        reports = [each for each in self.controller.reports if each.HasField("actual_state")]
+        reports = [report for report in self.controller.reports if report.HasField("actual_state")]
         return reports[-1].actual_state if reports else node_pb2.ActualState()
 
     def gateway(self) -> node_pb2.ComponentState:
@@ -61,7 +61,7 @@ class Node:
 
     def last_update(self) -> int:
         """The state of the newest update."""
-        updates = [update for each in self.state().components for update in each.updates]
+        updates = [update for component in self.state().components for update in component.updates]
         return updates[0].state if updates else node_pb2.UPDATE_STATE_UNSPECIFIED
 
     async def runs(self, version: str, after: int) -> node_pb2.ActualState:
@@ -82,7 +82,7 @@ class Node:
         await self.controller.send(NODE, command=frame)
 
         def results() -> list[Any]:
-            return [each for each in self.controller.results if each.command_id == command_id]
+            return [result for result in self.controller.results if result.command_id == command_id]
 
         await until(lambda: bool(results()))
         return results()[0]
@@ -149,9 +149,9 @@ async def test_each_component_has_its_own_target(tmp_path: Path) -> None:
         def versions() -> dict[str, str]:
             """The versions to which updates have succeeded."""
             return {
-                each.name: each.version
-                for each in node.state().components
-                if each.updates and each.updates[0].state == node_pb2.UPDATE_STATE_SUCCEEDED
+                component.name: component.version
+                for component in node.state().components
+                if component.updates and component.updates[0].state == node_pb2.UPDATE_STATE_SUCCEEDED
             }
 
         desired = gateway_config("1")
@@ -178,8 +178,8 @@ async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_pa
     async with run_node(tmp_path) as node:
         unknown = action_pb2.ResolvedConfig()
         unknown.components["boiler"].target_version = "5"
-        refused = await node.order("c1", unknown)
-        assert (refused.state, refused.error_message) == (FAILED, "this node has no updater for boiler")
+        rejection = await node.order("c1", unknown)
+        assert (rejection.state, rejection.error_message) == (FAILED, "this node has no updater for boiler")
 
 
 async def test_a_command_fails_if_the_component_cannot_be_inspected(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -
         (node.home / "config.json").write_text(json.dumps({"numbers": [1] * 50_000}))
         await until(lambda: bool(node.gateway().config_hash))
         assert not node.gateway().HasField("configuration")
-        assert max(each.ByteSize() for each in node.controller.reports) <= MAX_REPORT_BYTES
+        assert max(report.ByteSize() for report in node.controller.reports) <= MAX_REPORT_BYTES
 
 
 async def test_updater_service_stops_even_if_the_agent_process_keeps_running(tmp_path: Path) -> None:

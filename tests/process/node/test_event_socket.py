@@ -42,10 +42,10 @@ async def answers(socket: str, *lines: str | bytes) -> list[str]:
     for line in lines:
         writer.write((line if isinstance(line, bytes) else line.encode()) + b"\n")
     writer.write_eof()
-    told = (await reader.read()).decode().splitlines()
+    received = (await reader.read()).decode().splitlines()
     writer.close()
     await writer.wait_closed()
-    return told
+    return received
 
 
 async def test_event_reported_by_a_script_reaches_the_controller(tmp_path: Path) -> None:
@@ -56,18 +56,18 @@ async def test_event_reported_by_a_script_reaches_the_controller(tmp_path: Path)
         running_agent(tmp_path / "state", controller.address, event_socket=str(path)),
     ):
         await until(path.exists)
-        ran = await observe(
+        result = await observe(
             str(path), "backup_failed", "no space left", "--program", "backup", "--severity", "error",
             "--value", "size_gb=3",
         )  # fmt: skip
-        assert (ran.exit_code, ran.output) == (0, "")
-        refused = await observe(str(path), "backup failed", "--program", "backup")
-        assert refused.exit_code == 1
-        assert "souverix-node: type must be" in refused.stderr
-        await until(lambda: any(each.HasField("local_event") for each in controller.reports))
-    [told] = [each.local_event for each in controller.reports if each.HasField("local_event")]
-    assert (told.program, told.type, told.text) == ("backup", "backup_failed", "no space left")
-    assert dict(told.values) == {"size_gb": "3"}
+        assert (result.exit_code, result.output) == (0, "")
+        rejection = await observe(str(path), "backup failed", "--program", "backup")
+        assert rejection.exit_code == 1
+        assert "souverix-node: type must be" in rejection.stderr
+        await until(lambda: any(report.HasField("local_event") for report in controller.reports))
+    [event] = [report.local_event for report in controller.reports if report.HasField("local_event")]
+    assert (event.program, event.type, event.text) == ("backup", "backup_failed", "no space left")
+    assert dict(event.values) == {"size_gb": "3"}
 
 
 async def test_invalid_line_returns_an_error_without_affecting_other_lines(socket: str) -> None:
@@ -82,10 +82,10 @@ async def test_invalid_line_returns_an_error_without_affecting_other_lines(socke
         '{"program": "cron", "type": "ran", "text": "\\ud800"}': "",
         '{"program": "cron", "type": "ran", "event_time": "2027-01-15T08:00:00Z"}': "event_time must not be set",
     }
-    told = await answers(socket, good, *wrong, good)
-    assert told[0] == told[-1] == "ok"
-    assert len(told) == len(wrong) + 2
-    for answer, problem in zip(told[1:-1], wrong.values(), strict=True):
+    replies = await answers(socket, good, *wrong, good)
+    assert replies[0] == replies[-1] == "ok"
+    assert len(replies) == len(wrong) + 2
+    for answer, problem in zip(replies[1:-1], wrong.values(), strict=True):
         assert answer.startswith("error: ")
         assert problem in answer
     assert "must not exceed" in (await answers(socket, b"x" * (MAX_LINE_BYTES + 1)))[0]
@@ -93,18 +93,18 @@ async def test_invalid_line_returns_an_error_without_affecting_other_lines(socke
 
 async def test_connections_are_limited(socket: str) -> None:
     held = [await asyncio.open_unix_connection(socket) for _ in range(MAX_CONNECTIONS)]
-    ran = await observe(socket, "ran", "--program", "cron")
-    assert "too many programs are connected" in ran.stderr
+    result = await observe(socket, "ran", "--program", "cron")
+    assert "too many programs are connected" in result.stderr
     for _, writer in held:
         writer.close()
         await writer.wait_closed()
 
 
 async def test_command_reports_that_the_agent_is_not_running(tmp_path: Path) -> None:
-    ran = await observe(str(tmp_path / "events.sock"), "ran", "--program", "cron")
-    assert ran.exit_code == 1
-    assert "failed to reach the agent at" in ran.stderr
-    assert "--socket" in ran.stderr
+    result = await observe(str(tmp_path / "events.sock"), "ran", "--program", "cron")
+    assert result.exit_code == 1
+    assert "failed to reach the agent at" in result.stderr
+    assert "--socket" in result.stderr
 
 
 async def test_agent_runs_even_if_the_socket_cannot_be_opened(tmp_path: Path) -> None:

@@ -63,9 +63,9 @@ async def test_status_shows_the_state_of_a_running_agent(tmp_path: Path) -> None
         arguments = ("--controller", controller.address, "--state-dir", str(tmp_path))
         async with run_program("souverix.node.main", "run", "--node", "edge-7", *arguments):
             await until(lambda: len(controller.reports) == 2)
-            told = CliRunner().invoke(main, ["status", "--state-dir", str(tmp_path), "--json"])
+            result = CliRunner().invoke(main, ["status", "--state-dir", str(tmp_path), "--json"])
             shown = CliRunner().invoke(main, ["status", "--state-dir", str(tmp_path)])
-    (node,) = json.loads(told.stdout)
+    (node,) = json.loads(result.stdout)
     assert (node["node"], node["domain"], node["fence"]) == ("edge-7", "edge-zone-a1", "1/zone-a1/1/1")
     assert node["backlog"]["numbered"] == 2
     assert shown.exit_code == 0

@@ -92,13 +92,13 @@ class Node:
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    refusal = Response(goodbye={"reason": nodelink_pb2.LINK_END_NOT_LEADER})
-    async with Replica(WELCOME).serving() as leader, Replica(refusal).serving() as standby:
-        made = Node(leader, standby)
-        running = asyncio.create_task(made.connection.run(asyncio.Event()))
+    rejection = Response(goodbye={"reason": nodelink_pb2.LINK_END_NOT_LEADER})
+    async with Replica(WELCOME).serving() as leader, Replica(rejection).serving() as standby:
+        node = Node(leader, standby)
+        running = asyncio.create_task(node.connection.run(asyncio.Event()))
         try:
-            await made.linked(1)
-            yield made
+            await node.linked(1)
+            yield node
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
@@ -113,7 +113,7 @@ async def test_scheduled_connection_tries_the_last_working_address_first(node: N
 async def test_stream_cancelled_for_renewal_is_reopened_immediately(node: Node) -> None:
     node.calls[0].cancel()
     await node.linked(2)
-    closed = [each.trigger for each in node.effects if isinstance(each, LinkClosed)]
+    closed = [effect.trigger for effect in node.effects if isinstance(effect, LinkClosed)]
     assert (closed, node.standby.hellos) == ([LinkTrigger.STREAM_ENDED], 0)
 
 

@@ -45,7 +45,7 @@ async def test_wipe_stops_updates_and_deletes_symlinked_keys(tmp_path: Path, cer
     Installation("web", UpdaterServiceSettings(applications=allowed)).write(ReleaseSetups())
     wiping = asyncio.create_task(wipe(Settings(state_dir=str(state_dir), applications=allowed), stop))
     try:
-        await until(lambda: [each.name for each in state_dir.iterdir()] == [WIPE_FILE])
+        await until(lambda: [path.name for path in state_dir.iterdir()] == [WIPE_FILE])
         assert not keys.exists()
         assert await updater.wait() == -signal.SIGKILL
         await until(lambda: not (allowed.list_added() or (tmp_path / "added/web").exists()))

@@ -28,7 +28,7 @@ def exported_names() -> set[str]:
     record_all(telemetry, METRICS)
     samples = scrape(port)
     telemetry.stop()
-    return {name for each in samples for name in (each.name, *each.labels)}
+    return {name for sample in samples for name in (sample.name, *sample.labels)}
 
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)

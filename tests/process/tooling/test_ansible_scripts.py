@@ -52,12 +52,12 @@ def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
     assert read_ca(tmp_path / "region-a/ca", None, utc_now()).path == ("global", "region-a")
 
 
-@pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])
-def test_ansible_role_detects_the_ca_in_the_key_store(tmp_path: Path, entry: str, says: str) -> None:
+@pytest.mark.parametrize(("entry", "expected_text"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])
+def test_ansible_role_detects_the_ca_in_the_key_store(tmp_path: Path, entry: str, expected_text: str) -> None:
     tasks = ROLE / "tasks/log_kind.yml"
     script = yaml.safe_load(tasks.read_text())[0]["ansible.builtin.shell"]["cmd"]
     script = script.replace("{{ souverix_data_dir }}", str(tmp_path))
     script = script.replace("{{ souverix_domain }}", "no-such-domain")
     KeyStore(tmp_path).initialize(Ed25519Signer.generate(), {entry: b"pem"})
-    ran = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
-    assert ran.stdout == says
+    result = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+    assert result.stdout == expected_text

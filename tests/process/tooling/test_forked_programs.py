@@ -22,8 +22,8 @@ def test_forked_process_has_its_own_output_and_exit_status() -> None:
 
 def test_forked_process_uses_the_given_environment() -> None:
     command = [sys.executable, "-m", "souverix.cli.main", "get", "nodes"]
-    ran = run(command, {**os.environ, "SOUVERIX_SERVER": "no address"})
-    assert "no address" in ran.stderr
+    result = run(command, {**os.environ, "SOUVERIX_SERVER": "no address"})
+    assert "no address" in result.stderr
 
 
 def test_forked_process_handles_signals_and_writes_its_log(tmp_path: Path) -> None:

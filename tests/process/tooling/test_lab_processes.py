@@ -28,7 +28,7 @@ def test_consecutive_allocations_return_distinct_ports() -> None:
 def test_concurrent_processes_use_separate_port_ranges(tmp_path: Path) -> None:
     own = {free_port(()) for _ in range(50)}
     program = "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
-    told = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program],
         cwd=ROOT,
         env={"TMPDIR": str(tmp_path)},
@@ -36,7 +36,7 @@ def test_concurrent_processes_use_separate_port_ranges(tmp_path: Path) -> None:
         text=True,
         check=True,
     )
-    others = set(map(int, told.stdout.split()))
+    others = set(map(int, result.stdout.split()))
     assert max(own) - min(own) < SHARE
     assert max(others) - min(others) < SHARE
     assert max(own) < min(others) or max(others) < min(own)

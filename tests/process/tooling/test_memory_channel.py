@@ -82,9 +82,9 @@ async def test_metadata_is_sent_in_both_directions(channel: Any) -> None:
 
 
 async def test_rejection_includes_its_status(channel: Any) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await channel.unary_unary("/test/Refuse")(b"")
-    status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
+    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
     assert status == status_pb2.Status(code=code_pb2.NOT_FOUND, message="there is none")
 
 
@@ -92,16 +92,16 @@ async def test_rejection_includes_its_status(channel: Any) -> None:
     ("method", "code"), [("Fail", grpc.StatusCode.UNKNOWN), ("Unheard", grpc.StatusCode.UNIMPLEMENTED)]
 )
 async def test_errors_map_to_a_status(channel: Any, method: str, code: grpc.StatusCode) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await channel.unary_unary(f"/test/{method}")(b"")
-    assert caught.value.code() is code
+    assert exc_info.value.code() is code
 
 
 async def test_deadline_terminates_both_sides(channel: Any, handlers: Handlers) -> None:
     call = channel.unary_stream("/test/Hang")(b"first", timeout=0.2)
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         assert [response async for response in call] == [b"first"]
-    assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert exc_info.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     await asyncio.wait_for(handlers.ended.wait(), 60)
 
 

@@ -75,6 +75,6 @@ async def test_handshake_fails_with_invalid_credentials(
         "foreign server": replace(valid, roots_pem=foreign.roots_pem),
         "wrong name": replace(valid, server_name="other.example"),
     }[case]
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await presented_chain(tls)
-    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE

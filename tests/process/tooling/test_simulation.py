@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_seed_produces_the_same_simulation_in_every_process() -> None:
-    told = set()
+    outputs = set()
     for hash_seed in ("1", "2"):
         done = subprocess.run(
             [sys.executable, "-m", "tests.simulation", "--seed", "25", "--verbose"],
@@ -21,7 +21,7 @@ def test_seed_produces_the_same_simulation_in_every_process() -> None:
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
         )
-        told.add(done.stdout)
-    assert len(told) == 1
-    assert "the rollouts are at rest" in (output := told.pop())
+        outputs.add(done.stdout)
+    assert len(outputs) == 1
+    assert "the rollouts are at rest" in (output := outputs.pop())
     assert "seed 25 holds" in output

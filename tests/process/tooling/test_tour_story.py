@@ -33,8 +33,8 @@ def play_only(step: Step, directory: Path, monkeypatch: pytest.MonkeyPatch) -> t
     """Runs the tour with one step, and with its files below a directory."""
     monkeypatch.setattr(tempfile, "tempdir", str(directory))
     monkeypatch.setattr(story, "STEPS", [step])
-    ran = CliRunner().invoke(tour.main, ["--check", "--steps", "1"])
-    return ran.exit_code, ran.output
+    result = CliRunner().invoke(tour.main, ["--check", "--steps", "1"])
+    return result.exit_code, result.output
 
 
 @pytest.mark.usefixtures("etcd_binary")
@@ -45,9 +45,9 @@ def test_the_files_of_a_failed_tour_are_kept(
     async def fail(_: TourEnvironment) -> str:
         raise error("not as it must be")
 
-    code, said = play_only(Step("title", "about", fail), tmp_path, monkeypatch)
+    code, output = play_only(Step("title", "about", fail), tmp_path, monkeypatch)
     assert code == 1
-    assert "data and logs are kept" in said
+    assert "data and logs are kept" in output
     assert list(tmp_path.glob("souverix-tour-*/**/*.toml"))
 
 
@@ -58,8 +58,8 @@ def test_a_tour_leaves_no_files_and_needs_no_grpcurl(tmp_path: Path, monkeypatch
         monkeypatch.setenv("PATH", str(tmp_path))
         return "seen"
 
-    code, said = play_only(Step("title", "about", succeed), tmp_path, monkeypatch)
-    assert code == 0, said
-    assert "federation status" in said
-    assert "grpcurl" not in said
+    code, output = play_only(Step("title", "about", succeed), tmp_path, monkeypatch)
+    assert code == 0, output
+    assert "federation status" in output
+    assert "grpcurl" not in output
     assert not list(tmp_path.iterdir())

@@ -31,15 +31,15 @@ async def _who(_: bytes, context: Any) -> bytes:
 
 @asynccontextmanager
 async def run_listener(files: TrustFiles, *, demand: bool = True) -> AsyncIterator[tuple[str, ReloadedCredentials]]:
-    held = ReloadedCredentials(files)
+    credentials = ReloadedCredentials(files)
     server = grpc.aio.server()
     handlers: dict[str, Any] = {"Who": grpc.unary_unary_rpc_method_handler(_who)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("trust.Test", handlers),))
-    tls = ListenerTls(held, require_certificates=demand)
+    tls = ListenerTls(credentials, require_certificates=demand)
     port = server.add_secure_port("127.0.0.1:0", tls.credentials())
     await server.start()
     try:
-        yield f"127.0.0.1:{port}", held
+        yield f"127.0.0.1:{port}", credentials
     finally:
         await server.stop(0)
 
@@ -53,10 +53,10 @@ async def call_whoami(address: str, tls: ClientTls | None) -> str:
 
 
 async def connection_error(address: str, tls: ClientTls | None) -> str:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await call_whoami(address, tls)
-    assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-    return refused.value.details() or ""
+    assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE
+    return exc_info.value.details() or ""
 
 
 @pytest.fixture
@@ -77,8 +77,8 @@ async def test_controller_from_the_wrong_domain_is_rejected(
 ) -> None:
     for domain in ("edge-zone-a2", "region-a"):
         async with run_listener(certificate_tree.controller(domain)) as (address, _):
-            said = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
-            assert "Hostname Verification" in said
+            message = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
+            assert "Hostname Verification" in message
 
 
 async def test_sibling_cannot_impersonate_another_domains_controller(
@@ -90,8 +90,8 @@ async def test_sibling_cannot_impersonate_another_domains_controller(
     monkeypatch.setattr(IssuingCa, "_server_names", lambda *_: [false_name])
     sibling = certificate_tree.leaf("edge-zone-a2", Kind.CONTROLLER, "edge-zone-a1-control")
     async with run_listener(sibling) as (address, _):
-        said = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
-        assert "permitted subtree violation" in said
+        message = await connection_error(address, ClientTls.from_credentials(node, node.controller_name()))
+        assert "permitted subtree violation" in message
 
 
 async def test_missing_or_untrusted_client_certificate_is_rejected(

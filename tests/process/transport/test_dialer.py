@@ -45,13 +45,13 @@ class Hub:
 
 @pytest.fixture
 async def hub(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hub]:
-    held = ReloadedCredentials(certificate_tree.controller(ZONE))
+    credentials = ReloadedCredentials(certificate_tree.controller(ZONE))
     server = grpc.aio.server()
-    port = server.add_secure_port("127.0.0.2:0", ListenerTls(held).credentials())
-    server.add_secure_port(f"127.0.0.3:{port}", ListenerTls(held).credentials())
+    port = server.add_secure_port("127.0.0.2:0", ListenerTls(credentials).credentials())
+    server.add_secure_port(f"127.0.0.3:{port}", ListenerTls(credentials).credentials())
     await server.start()
     node = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
-    made = Hub(port, ClientTls.from_credentials(node, node.controller_name()), to_der(held.current.leaf), {})
+    hub = Hub(port, ClientTls.from_credentials(node, node.controller_name()), to_der(credentials.current.leaf), {})
     real, over = socket.getaddrinfo, threading.Event()
 
     def resolve(host: str | bytes, *arguments: Any, **options: Any) -> list[Any]:
@@ -59,13 +59,13 @@ async def hub(certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
             return real(host, *arguments, **options)
         if host == b"hangs.example":
             over.wait()
-        if host.decode() not in made.names:
+        if host.decode() not in hub.names:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [each for ip in made.names[host.decode()] for each in real(ip, *arguments, **options)]
+        return [address_info for ip in hub.names[host.decode()] for address_info in real(ip, *arguments, **options)]
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)
-    yield made
+    yield hub
     over.set()
     await server.stop(0)
 
@@ -93,8 +93,8 @@ async def test_leader_hint_is_followed_with_server_name_verification(
     hub: Hub, certificate_tree: CertificateTree
 ) -> None:
     stranger = grpc.aio.server()
-    held = ReloadedCredentials(certificate_tree.controller("region-a"))
-    port = stranger.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
+    credentials = ReloadedCredentials(certificate_tree.controller("region-a"))
+    port = stranger.add_secure_port("127.0.0.1:0", ListenerTls(credentials).credentials())
     await stranger.start()
     async with Dialer(environment={}) as dialer:
         standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
@@ -131,7 +131,7 @@ async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first
             await connection.close()
             dialer.record_rejection(standby, leader.endpoint)
         async with connection:
-            assert [each.fileno() for each in leader.clients] == [first.fileno()]
+            assert [client.fileno() for client in leader.clients] == [first.fileno()]
 
 
 async def test_hung_dns_lookup_does_not_delay_other_addresses_even_in_blocking_mode(hub: Hub) -> None:

@@ -105,7 +105,7 @@ def test_slow_signature_blocks_no_other_channel_and_can_finish_after_close(
 def test_grpc_uses_one_thread_per_open_tpm_channel(site: TpmChannelHarness) -> None:
     before = set(threading.enumerate())
     with site.channel():
-        (thread,) = (each for each in set(threading.enumerate()) - before if "lambda" in each.name)
+        (thread,) = (thread for thread in set(threading.enumerate()) - before if "lambda" in thread.name)
     wait_until(lambda: not thread.is_alive(), "the end of the thread")
     assert channels.tpm_channel_count() == 1
 

@@ -75,8 +75,8 @@ class Document(HTMLParser):
         if not text or tags & _DATA:
             return
         self.words.append(text)
-        keys = [each["data-figure"] for _, each in self._open if "data-figure" in each]
-        is_verbatim = any("verbatim" in each.get("class", "") for _, each in self._open)
+        keys = [attributes["data-figure"] for _, attributes in self._open if "data-figure" in attributes]
+        is_verbatim = any("verbatim" in attributes.get("class", "") for _, attributes in self._open)
         if keys:
             self.figures.append((keys[-1], text))
         elif not is_verbatim and "time" not in tags:
@@ -88,7 +88,7 @@ def crawl(http: httpx.Client) -> Iterator[Document]:
 
     It follows a link for a new path, or a new parameter of a path. Those that differ only in numbers count as one.
     """
-    waiting = deque(("", http.base_url.join(each)) for each in ("/", *_ASKED))
+    waiting = deque(("", http.base_url.join(path)) for path in ("/", *_ASKED))
     seen: set[tuple[str, str]] = set()
     while waiting:
         source, url = waiting.popleft()
@@ -109,10 +109,10 @@ def _traits(url: httpx.URL) -> set[tuple[str, str]]:
 
 def samples(pages: Iterable[Document]) -> list[str]:
     """Returns an address for each page of the console, and some of forms: those with the most kinds of elements."""
-    richest = sorted(pages, key=lambda each: -len(each.elements))
-    left = {each.address: each.response.url.path for each in richest if each.elements}
+    richest = sorted(pages, key=lambda document: -len(document.elements))
+    left = {document.address: document.response.url.path for document in richest if document.elements}
     chosen = []
-    for route in (*PAGES, *(f"/do/{each}" for each in _FORMS)):
+    for route in (*PAGES, *(f"/do/{form}" for form in _FORMS)):
         pattern = re.sub(r"{\w+}", "[^/]+", route)
         found = [address for address, path in left.items() if re.fullmatch(pattern, path)]
         assert found, f"no link leads to {route}"

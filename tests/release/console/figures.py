@@ -66,7 +66,7 @@ class Figures:
 
     def version(self, domain: str, version: str = "") -> int:
         nodes = self._rows("ListNodes", domain)
-        return sum(each.actual_state.reported_version == version for each in nodes)
+        return sum(node.actual_state.reported_version == version for node in nodes)
 
     def domain(self, domain: str, field: str) -> Any:
         reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")
@@ -84,8 +84,8 @@ class Figures:
 
     def lag(self, domain: str, start: str, end: str) -> Any:
         points = self._ask("GetDomainLag", domain=domain).points
-        within = (each for each in points if int(start) <= each.start_time.seconds < int(end))
-        return max(each.waiting_events for each in within)
+        within = (point for point in points if int(start) <= point.start_time.seconds < int(end))
+        return max(entry.waiting_events for entry in within)
 
     def rollout(self, name: str, field: str, wave: str = "") -> Any:
         rollout = self._ask("GetRollout", name=name).rollout
@@ -93,8 +93,8 @@ class Figures:
             return rollout.budget
         return sum(
             count
-            for each in ([rollout.waves[int(wave)]] if wave else rollout.waves)
-            for state, count in each.ListFields()
+            for wave_counts in ([rollout.waves[int(wave)]] if wave else rollout.waves)
+            for state, count in wave_counts.ListFields()
             if state.name in field.split("+") or (field == "all" and "domains" not in state.name)
         )
 
@@ -108,7 +108,7 @@ class Figures:
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
         fields = {"purl": purl, "version_range": version, "include_unknown": True}
         found = self._ask("FindAffectedNodes", domain=domain, include_subtree=True, **fields).nodes
-        affected = sum(each.exposure == artifact_pb2.EXPOSURE_AFFECTED for each in found)
+        affected = sum(node.exposure == artifact_pb2.EXPOSURE_AFFECTED for node in found)
         return {
             "affected": affected,
             "unknown": len(found) - affected,
@@ -128,20 +128,20 @@ class Figures:
     def vulnerability_count(self, domain: str, field: str, node: str = "") -> int:
         found = self._vulnerabilities(domain, node, include_suppressed=True)
         if state := {"undecided": "UNKNOWN_VERSION", "suppressed": "SUPPRESSED"}.get(field):
-            return sum(each.exposure == MESSAGES[f"EXPOSURE_{state}"] for each in found)
+            return sum(node.exposure == MESSAGES[f"EXPOSURE_{state}"] for node in found)
         severity = MESSAGES[f"VULNERABILITY_SEVERITY_{field.partition('_')[0].upper()}"]
-        return sum(each.severity == severity for each in found if each.affected_nodes)
+        return sum(vulnerability.severity == severity for vulnerability in found if vulnerability.affected_nodes)
 
     def gap(self, domain: str, reason: str) -> Any:
         gaps = self._ask("ListVulnerabilities", domain=domain, include_subtree=True).coverage.gaps
-        return next(each.nodes for each in gaps if each.reason == reason)
+        return next(gap.nodes for gap in gaps if gap.reason == reason)
 
     def vulnerable(self, domain: str, id: str, field: str) -> Any:
         if field in ("unknown_nodes", "suppressed_nodes"):
             listed = self._vulnerabilities(domain, "", include_suppressed=True)
-            return next(getattr(each, field) for each in listed if each.id == id)
+            return next(getattr(vulnerability, field) for vulnerability in listed if vulnerability.id == id)
         fields = {"vulnerability": id, "include_unknown": True, "include_suppressed": True}
-        found = [each.exposure for each in self._rows("FindVulnerableNodes", domain, **fields)]
+        found = [row.exposure for row in self._rows("FindVulnerableNodes", domain, **fields)]
         affected = found.count(artifact_pb2.EXPOSURE_AFFECTED)
         suppressed = found.count(artifact_pb2.EXPOSURE_SUPPRESSED)
         return {
@@ -186,14 +186,14 @@ class Figures:
 
     def graph(self, domain: str, view: str, vertex: str, field: str = "", shade: str = "", colour: str = "") -> Any:
         reply = self._graph(domain, view)
-        found = next(each for each in reply.vertices if each.name == vertex)
+        found = next(other_vertex for other_vertex in reply.vertices if other_vertex.name == vertex)
         if field == "matching_node_count":
             return found.matching_node_count
         if found.HasField("group"):
             nodes = found.group
             total = self.nodes(domain, nodes.filter) if nodes.filter else nodes.node_count
         else:
-            entry = next(each for each in reply.entries if each.vertex == vertex)
+            entry = next(entry for entry in reply.entries if entry.vertex == vertex)
             nodes = entry.domain.summary if entry.domain.id else entry.group.summary
             if field:
                 return attrgetter(field)(entry if "." in field else nodes)
@@ -204,25 +204,25 @@ class Figures:
         counts = _count_shades(colour, nodes, found.rollout)
         if shade == "other versions":
             common = reply.entries[0].domain.summary.versions.values[:4]
-            return sum(counts.values()) - sum(counts.get(each.value, 0) for each in common)
+            return sum(counts.values()) - sum(counts.get(entry.value, 0) for entry in common)
         if shade in ("unknown", "not in this rollout"):
             return total - sum(counts.values())
         return counts.get(shade, 0)
 
     def edges(self, domain: str, view: str, start: str, end: str, type: str, state: str) -> int:
         return sum(
-            each.edge_count
+            count.edge_count
             for edge in self._graph(domain, view).edges
             if (getattr(edge, "from"), edge.to, edge.type) == (start, end, int(type))
-            for each in edge.counts
-            if each.state == int(state)
+            for count in edge.counts
+            if count.state == int(state)
         )
 
     def impact(self, domain: str, view: str, type: str, field: str, of: str = "") -> int:
         return sum(
-            getattr(each, field)
-            for each in self._graph(domain, view).impacts
-            if each.edge_type == int(type) and of in ("", each.vertex)
+            getattr(impact, field)
+            for impact in self._graph(domain, view).impacts
+            if impact.edge_type == int(type) and of in ("", impact.vertex)
         )
 
     # The totals of lists.
@@ -260,11 +260,11 @@ class Figures:
         return self.child_domains(domain) + 1 if below else len(self._rows("ListDomains", domain))
 
     def child_domains(self, domain: str) -> int:
-        return sum(each.path[-2:-1] == [domain] for each in self._rows("ListDomains", domain))
+        return sum(row.path[-2:-1] == [domain] for row in self._rows("ListDomains", domain))
 
     def sites(self, domain: str) -> int:
-        below = (each for each in self._rows("ListDomains", domain) if each.id != domain)
-        return sum(bool(each.authority.record.controller) for each in below)
+        below = (row for row in self._rows("ListDomains", domain) if row.id != domain)
+        return sum(bool(domain.authority.record.controller) for domain in below)
 
     def outages(self, domain: str) -> int:
         return len(self._ask("ListOutages", name=f"domains/{domain}").outages)
@@ -285,18 +285,18 @@ class Figures:
 
     def packages(self, node: str, name: str = "") -> int:
         blobs = self._ask("GetNode", name=f"nodes/{node}").node.inventory.blobs
-        digest = next(each.digest for each in blobs if each.name == "sbom")
+        digest = next(blob.digest for blob in blobs if blob.name == "sbom")
         chunks = self._client.stream(node_pb2.DownloadBlobRequest(digest=digest))
-        components = json.loads(b"".join(each.data for each in chunks))["components"]
-        return sum(name in each["name"].lower() for each in components)
+        components = json.loads(b"".join(chunk.data for chunk in chunks))["components"]
+        return sum(name in component["name"].lower() for component in components)
 
     def matches(self, q: str) -> int:
         names = {
-            each.name
+            row.name
             for domain in self._ask("GetSite").visible_domains
             for method in ("ListDomains", "ListPolicies", "ListRollouts")
-            for each in self._rows(method, domain)
-            if q.lower() in each.id
+            for row in self._rows(method, domain)
+            if q.lower() in row.id
         }
         return len(names)
 
@@ -304,7 +304,7 @@ class Figures:
 def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
     """Returns the known node counts of a graph vertex, by their label in the legend."""
     if colour == "version":
-        return {each.value: each.node_count for each in nodes.versions.values}
+        return {value.value: value.node_count for value in nodes.versions.values}
     if colour == "rollout":
         return {
             "updated": rollout.succeeded + rollout.unchanged,
@@ -318,7 +318,7 @@ def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
         "health": (nodes.healths, "health"),
         "drift": (nodes.drift_states, "state"),
     }[colour]
-    counts = {enum_label(each, field).replace("ok", "healthy"): each.node_count for each in entries}
+    counts = {enum_label(entry, field).replace("ok", "healthy"): entry.node_count for entry in entries}
     return {label: count for label, count in counts.items() if label not in ("", "unknown")}
 
 

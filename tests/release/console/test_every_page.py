@@ -80,10 +80,10 @@ def visit(request: pytest.FixtureRequest, stage: SampleFederation, crawled_pages
         stage.cut(HARBOUR)
     http = stage.http(user, at)
     pages = crawled_pages(request.param)
-    refused = audit_pb2.ListAuditEntriesRequest(
+    rejection = audit_pb2.ListAuditEntriesRequest(
         domain=at, include_subtree=True, principal=f"user:{user}", outcome=audit_pb2.AUDIT_OUTCOME_DENIED
     )
-    refusals = [each.record.message for each in stage.client(ADMIN, at).call(refused).entries]
+    refusals = [entry.record.message for entry in stage.client(ADMIN, at).call(rejection).entries]
     yield Visit(http, stage.client(user, at), pages, refusals)
     if is_cut:
         stage.heal(HARBOUR)
@@ -103,7 +103,7 @@ def test_no_links_are_broken(visit: Visit) -> None:
 
 
 def test_every_page_has_a_strict_content_security_policy(visit: Visit) -> None:
-    for page in (each for each in visit.pages if each.elements):
+    for page in (document for document in visit.pages if document.elements):
         assert "unsafe" not in page.response.headers["content-security-policy"], page.address
         assert not re.search(r'<[^>]* (style|on[a-z]+)="', page.response.text), page.address
 
@@ -122,7 +122,7 @@ def test_every_count_is_labeled(visit: Visit) -> None:
 
 def test_every_number_matches_the_api(visit: Visit) -> None:
     # The figures of a form are those of its dry run. The tests of forms and jobs compare them with the effect.
-    pages = [each for each in visit.pages if each.figures and not each.address.startswith("/do/")]
+    pages = [page for page in visit.pages if page.figures and not page.address.startswith("/do/")]
     assert pages
     wrong: list[tuple[str, Document]] = []
 
@@ -135,7 +135,7 @@ def test_every_number_matches_the_api(visit: Visit) -> None:
             for key, text in page.figures
             if not agrees(text, expected(key))
         ]
-        pages[:] = [_read_again(visit.http, each) for each in {page.address for _, page in wrong}]
+        pages[:] = [_read_again(visit.http, page_address) for page_address in {page.address for _, page in wrong}]
         return not wrong
 
     with suppress(AssertionError):
@@ -164,7 +164,7 @@ def test_every_page_is_accessible(browser: Browser, stage: SampleFederation, cra
                 for theme, size in SCREENS.items():
                     page.emulate_media(color_scheme=theme)
                     page.set_viewport_size(size)
-                    problems += [f"{address}, {theme}: {each}" for each in page.evaluate(BARRIERS)]
+                    problems += [f"{address}, {theme}: {barrier}" for barrier in page.evaluate(BARRIERS)]
     assert not problems, "\n".join(problems)
 
 

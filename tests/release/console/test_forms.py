@@ -110,7 +110,7 @@ def test_rollout_with_too_many_failures_offers_only_relevant_actions(stage: Samp
     page = person.read(f"/{PAUSED}")
     assert re.search("Pause reason .*1 node", page)
     buttons = ("Retry rollout", "Resume rollout", "Pause rollout", "Undo rollout")
-    assert [each in page for each in buttons] == [True, True, False, False]
+    assert [button in page for button in buttons] == [True, True, False, False]
     assert "it is paused" in person.ask("pause-rollout", name=PAUSED, job="yes")
 
 
@@ -141,7 +141,7 @@ def test_a_form_that_is_sent_twice_writes_once(stage: SampleFederation, hana: ht
     assert spec(stage) is None
     assert [send(hana, preview).url.path for _ in range(2)] == [f"/{NAME}"] * 2
     entries = stage.run(f"get audit --resource {NAME}", HARBOUR)["entries"]
-    [entry] = [each for each in map(str, entries) if "a double click" in each]
+    [entry] = [entry for entry in map(str, entries) if "a double click" in entry]
     assert "console" in entry.lower()
     assert f"user:{HARBOUR_ADMIN}" in entry
 
@@ -212,8 +212,8 @@ def test_rejected_preview_is_audited_only_for_a_missing_permission(stage: Sample
     for person in (stage.person(HARBOUR_ADMIN), stage.person("stranger", HARBOUR)):
         person.ask("create-policy", domain=HARBOUR, id="peek", version="app=1", wave="101%")
     entries = stage.run(f"get audit --resource domains/{HARBOUR}/policies/peek", HARBOUR)["entries"]
-    assert all("user:stranger" in str(each) for each in entries)
-    assert sum("CreatePolicy" in str(each) for each in entries) == 1
+    assert all("user:stranger" in str(entry) for entry in entries)
+    assert sum("CreatePolicy" in str(entry) for entry in entries) == 1
 
 
 def test_viewer_is_offered_no_write_actions(stage: SampleFederation) -> None:
@@ -312,16 +312,16 @@ def test_token_is_shown_once_and_never_appears_in_a_url(stage: SampleFederation)
     assert (first.history, first.headers["Cache-Control"]) == ([], "no-store")
     assert secret not in str(first.headers) + again.text
     tokens = stage.client(HARBOUR_ADMIN).fetch_all(enrollment_pb2.ListJoinTokensRequest(domain=HARBOUR))
-    assert sum(each.spec.node == "once" for each in tokens.tokens) == 1
+    assert sum(token.spec.node == "once" for token in tokens.tokens) == 1
 
 
 def test_only_the_machines_that_were_shown_are_approved(stage: SampleFederation) -> None:
     http, person = stage.http(HARBOUR_ADMIN), stage.person(HARBOUR_ADMIN)
     nodes = ("till-1", "till-2", "till-3")
     stage.request_enrollment(HARBOUR, *nodes)
-    seen = [enrollment(stage, each) for each in nodes]
-    page = http.get("/do/approve-enrollment", params={"name": [each.name for each in seen]})
-    assert all(each.key_fingerprint in page.text for each in seen)
+    seen = [enrollment(stage, node) for node in nodes]
+    page = http.get("/do/approve-enrollment", params={"name": [entry.name for entry in seen]})
+    assert all(entry.key_fingerprint in page.text for entry in seen)
 
     # Meanwhile, another machine asks under one of the names.
     assert "Rejected 1 machine" in person.do("reject-enrollment", name=seen[2].name)
@@ -330,7 +330,7 @@ def test_only_the_machines_that_were_shown_are_approved(stage: SampleFederation)
     page = http.post("/do/approve-enrollment", data=form_fields(page))
     assert "No changes were made" in visible_text(page)
     http.post("/do/approve-enrollment", data=form_fields(page))
-    assert [bool(enrollment(stage, each).decide_principal) for each in nodes] == [True, True, False]
+    assert [bool(enrollment(stage, node).decide_principal) for node in nodes] == [True, True, False]
     person.do("reject-enrollment", name=seen[2].name)
 
 

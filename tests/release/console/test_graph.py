@@ -49,7 +49,7 @@ def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> N
 
 
 def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
-    open_link, lost_link = (row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE))
+    open_link, lost_link = (row(page, f"domains/{domain}").locator(".edge") for domain in (REGION, MINE))
     expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓ \d+ queued"))
     expect(open_link.locator(".two-way")).to_be_visible()
     expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))

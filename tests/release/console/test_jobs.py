@@ -131,7 +131,7 @@ def test_enrollments_are_approved_in_bulk(job: Job, zone: Zone) -> None:
     job.sees(*chosen)
     job.click("Approve")
     stages = [zone.get("enrollment", node)["stage"] for node in (*chosen, other)]
-    assert stages == [f"ENROLLMENT_STAGE_{each}" for each in ("APPROVED", "APPROVED", "PENDING")]
+    assert stages == [f"ENROLLMENT_STAGE_{stage_name}" for stage_name in ("APPROVED", "APPROVED", "PENDING")]
 
 
 def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone: Zone) -> None:
@@ -211,7 +211,7 @@ def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) ->
     job.open("Software")
     job.field("Package").fill("openssl")
     job.click("Search")
-    nodes = {each["node"] for each in zone.run(question)["nodes"]}
+    nodes = {node["node"] for node in zone.run(question)["nodes"]}
     assert NODE in nodes
     assert set(job.main.get_by_role("rowheader").all_inner_texts()) == nodes
     with job.page.expect_download() as download:
@@ -222,7 +222,7 @@ def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) ->
 
 @pytest.mark.parametrize(("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)])
 def test_conflict_can_be_resolved_for_either_side(job: Job, zone: Zone, button: str, channel: int) -> None:
-    policy = next(each for each in CONTESTED if _is_contested(zone, each))
+    policy = next(domain for domain in CONTESTED if _is_contested(zone, domain))
     job.open("Conflicts")
     conflict = job.main.get_by_role("heading", name=policy).locator("..")
     for key, marked in (("channel", ["11", "36"]), ("band", [])):

@@ -89,8 +89,8 @@ def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: Sampl
 
 
 def test_the_command_line_shows_the_same_groups(stage: SampleFederation) -> None:
-    shown = stage.ctl(HARBOUR_ADMIN, TOP)("get", "graph", HARBOUR, "--grouped").out
-    assert re.search(rf"groups/{HARBOUR}/{RELAY}/\S*  GROUP  1 node\s", shown)
+    output = stage.ctl(HARBOUR_ADMIN, TOP)("get", "graph", HARBOUR, "--grouped").out
+    assert re.search(rf"groups/{HARBOUR}/{RELAY}/\S*  GROUP  1 node\s", output)
 
 
 # Nodes, and the search.
@@ -164,7 +164,7 @@ def test_invalid_query_is_preserved_in_the_form(stage: SampleFederation, page: s
 
 def links(page: httpx.Response, text: str) -> list[httpx.URL]:
     found = re.findall(rf'href="([^"]*)"[^>]*>{text}<', page.text)
-    return [page.url.join(html.unescape(each)) for each in found]
+    return [page.url.join(html.unescape(href)) for href in found]
 
 
 def rows_of(export: httpx.Response) -> list[dict[str, str]]:
@@ -277,7 +277,7 @@ def test_list_total_matches_the_exported_row_count(stage: SampleFederation, page
         totals = re.findall(r'class="pager".*?data-figure="total[^>]*>(\d+)', shown.text, re.DOTALL)
         assert totals
         exports = map(browser.get, links(shown, "Export as CSV"))
-        return totals == [str(len(rows_of(each))) for each in exports]
+        return totals == [str(len(rows_of(export))) for export in exports]
 
     wait_until(agree, "as many rows as the page tells")
 
@@ -307,7 +307,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: SampleFederat
     client, http = stage.client(HARBOUR_ADMIN), stage.http(HARBOUR_ADMIN)
     ids = [f"spare-{number:02}" for number in range(51, 0, -1)] + ["spare"]
     spec = node_pb2.NodeSpec(labels={"shelf": "Évora"})
-    items = [node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in ids]
+    items = [node_pb2.CreateNodeRequest(node_id=other_identifier, spec=spec) for other_identifier in ids]
     client.call(node_pb2.BatchCreateNodesRequest(items=items))
     try:
         # A list does not wait long for new nodes.
@@ -319,8 +319,8 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: SampleFederat
             for link in ("Next page", "Export as CSV")
         )
     finally:
-        for each in ids:
-            client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{each}"))
+        for identifier in ids:
+            client.call(node_pb2.DeleteNodeRequest(name=f"nodes/{identifier}"))
     assert nodes_on(first) + nodes_on(second) == ids
     assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
 
@@ -348,14 +348,14 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: SampleFede
 
     why = f"--vulnerability {FLAW} --duration 1d --reason 'no port is open'"
     stage.run(f"create exemption {HARBOUR}/closed {why}", HARBOUR)
-    usual, whole, one = (visible_text(http.get(page + each)) for each in ("", "?show=all", f"/{FLAW}"))
-    told = stage.ctl(HARBOUR_ADMIN)("get", "vulnerabilities", "--suppressed").out
+    usual, whole, one = (visible_text(http.get(page + query)) for query in ("", "?show=all", f"/{FLAW}"))
+    output = stage.ctl(HARBOUR_ADMIN)("get", "vulnerabilities", "--suppressed").out
     stage.run(f"delete exemption {HARBOUR}/closed", HARBOUR)
     assert "1 suppressed" in usual
     assert FLAW not in usual
     assert FLAW in whole
     assert "no port is open" in one
-    assert "no port is open" in told
+    assert "no port is open" in output
 
 
 def test_trust_chain_without_a_tpm_is_not_shown_as_hardware_backed(stage: SampleFederation) -> None:

@@ -230,14 +230,14 @@ def test_writes_fail_without_quorum_and_resume_when_it_returns(cluster: Cluster,
 
 def test_writes_resume_when_all_members_have_free_space(cluster: Cluster, load: PolicyLoad) -> None:
     # The alarm of one member stops writes at all of them.
-    revision = max(asyncio.run(exhaust_quota(each.endpoint)) for each in cluster.members)
+    revision = max(asyncio.run(exhaust_quota(member.endpoint)) for member in cluster.members)
     wait_until(lambda: load.refusals, "an error for the caller")
     cluster.etcdctl("compact", "--physical", str(revision))
 
     def have_room() -> bool:
         # The other members compact a little later than the one that answered.
         cluster.etcdctl("defrag")
-        return all(cluster.status(each)["dbSize"] < QUOTA_BYTES / 2 for each in cluster.members)
+        return all(cluster.status(member)["dbSize"] < QUOTA_BYTES / 2 for member in cluster.members)
 
     wait_until(have_room, "room at all members")
     cluster.etcdctl("alarm", "disarm")

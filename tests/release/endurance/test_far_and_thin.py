@@ -112,7 +112,7 @@ class SlowLinkFederation:
         with self.clients(ZONE) as zone:
             request = node_pb2.ListEventsRequest(node=node, aspects=["link_state"])
             events = zone.stub.ListEvents(request).events
-        return [connectivity_pb2.ConnectivityMode.Value(each.record.document["mode"]) for each in events]
+        return [connectivity_pb2.ConnectivityMode.Value(event.record.document["mode"]) for event in events]
 
     def start_agent(self, node: str, server: str) -> None:
         directory = self.federation.directory / f"gateway-{node}"

@@ -90,17 +90,17 @@ class Vocabulary:
                         held.append(word)
                         del held[:-MAX_WORDS]
 
-    def word(self, chance: random.Random, field: str) -> str:
+    def word(self, rng: random.Random, field: str) -> str:
         """Returns a word that may fit a field."""
         learnt = self._learnt.get(field)
-        return chance.choice(learnt if learnt and chance.random() < 0.6 else self._words)
+        return rng.choice(learnt if learnt and rng.random() < 0.6 else self._words)
 
 
 class RequestMaker:
     """Makes random requests."""
 
-    def __init__(self, chance: random.Random, vocabulary: Vocabulary) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random, vocabulary: Vocabulary) -> None:
+        self._chance = rng
         self._vocabulary = vocabulary
         #: True: the request contains only what an honest client might send, so it is processed further.
         self._honest = False
@@ -155,37 +155,37 @@ class RequestMaker:
                 held[self._scalar(key)] = self._scalar(value)
 
     def _scalar(self, field: Any) -> Any:
-        chance = self._chance
+        rng = self._chance
         if self._honest and field.type in _INTEGERS:
-            return chance.randint(0, 20)
+            return rng.randint(0, 20)
         if field.type in _INTEGERS:
             bits, signed = _INTEGERS[field.type]
             least, most = (-(2 ** (bits - 1)), 2 ** (bits - 1) - 1) if signed else (0, 2**bits - 1)
             fitting = [edge for edge in INT_EDGES if least <= edge <= most]
-            return chance.choice([*fitting, chance.randint(least, most), chance.randint(0, 20)])
+            return rng.choice([*fitting, rng.randint(least, most), rng.randint(0, 20)])
         if field.type == FieldDescriptor.TYPE_BOOL:
-            return chance.random() < 0.5
+            return rng.random() < 0.5
         if field.type == FieldDescriptor.TYPE_ENUM:
             known = [value.number for value in field.enum_type.values]
-            return chance.choice(known if self._honest else [*known, -1, 99, 2**31 - 1])
+            return rng.choice(known if self._honest else [*known, -1, 99, 2**31 - 1])
         if field.type in (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT):
-            return chance.choice([*FLOATS, chance.uniform(-1e6, 1e6)][: None if field.type == 1 else 5])
+            return rng.choice([*FLOATS, rng.uniform(-1e6, 1e6)][: None if field.type == 1 else 5])
         if field.type == FieldDescriptor.TYPE_BYTES:
-            return chance.randbytes(chance.choice((0, 1, 16, 32, 70_000)))
+            return rng.randbytes(rng.choice((0, 1, 16, 32, 70_000)))
         return self._text(field.name)
 
     def _text(self, field: str) -> str:
-        chance = self._chance
-        drawn = chance.random()
+        rng = self._chance
+        drawn = rng.random()
         if self._honest or drawn < 0.7:
-            return self._vocabulary.word(chance, field)
+            return self._vocabulary.word(rng, field)
         if drawn < 0.9:
-            return chance.choice(HOSTILE_TEXTS)
+            return rng.choice(HOSTILE_TEXTS)
         if drawn < 0.97:
-            word = self._vocabulary.word(chance, field)
-            at = chance.randrange(len(word) + 1)
-            return word[:at] + chance.choice(("", "x", "/", "\n", "é", "0")) + word[at + chance.randrange(2) :]
-        return chance.choice("xé/-") * chance.choice((64, 129, 5_000, 300_000))
+            word = self._vocabulary.word(rng, field)
+            at = rng.randrange(len(word) + 1)
+            return word[:at] + rng.choice(("", "x", "/", "\n", "é", "0")) + word[at + rng.randrange(2) :]
+        return rng.choice("xé/-") * rng.choice((64, 129, 5_000, 300_000))
 
 
 def _is_map(field: Any) -> bool:
@@ -195,31 +195,31 @@ def _is_map(field: Any) -> bool:
 # Messages with a special meaning.
 
 
-def _time(chance: random.Random, made: Any) -> None:
+def _time(rng: random.Random, made: Any) -> None:
     seconds = (0, 1, -1, 30, 3600, 1_700_000_000, 253_402_300_799, 253_402_300_800, 2**62, -(2**62))
-    made.seconds = chance.choice(seconds)
-    made.nanos = chance.choice((0, 0, 0, 1, 999_999_999, 10**9, -1, 2**31 - 1, -(2**31)))
+    made.seconds = rng.choice(seconds)
+    made.nanos = rng.choice((0, 0, 0, 1, 999_999_999, 10**9, -1, 2**31 - 1, -(2**31)))
 
 
-def _mask(chance: random.Random, made: Any) -> None:
+def _mask(rng: random.Random, made: Any) -> None:
     paths = ("*", "", "spec", "desired_state", "spec.version", "no.such.field", "name", "a..b", "é", "spec.")
-    made.paths.extend(chance.choices(paths, k=chance.choice((0, 1, 1, 2, 500))))
+    made.paths.extend(rng.choices(paths, k=rng.choice((0, 1, 1, 2, 500))))
 
 
-def _document(chance: random.Random, made: Any) -> None:
-    for _ in range(chance.choice((0, 1, 2, 5, 300))):
-        key = chance.choice(("a", "b.c", "", "x" * 300, "é", "log", "nan"))
+def _document(rng: random.Random, made: Any) -> None:
+    for _ in range(rng.choice((0, 1, 2, 5, 300))):
+        key = rng.choice(("a", "b.c", "", "x" * 300, "é", "log", "nan"))
         value = made.fields[key]
-        kind = chance.randrange(6)
+        kind = rng.randrange(6)
         if kind == 0:
-            value.number_value = chance.choice(FLOATS)
+            value.number_value = rng.choice(FLOATS)
         elif kind == 1:
-            value.string_value = chance.choice(HOSTILE_TEXTS)
+            value.string_value = rng.choice(HOSTILE_TEXTS)
         elif kind == 2:
             value.list_value.values.add(bool_value=True)
         elif kind == 3:
             inner = value
-            for _ in range(chance.choice((1, 8, 15, 20))):
+            for _ in range(rng.choice((1, 8, 15, 20))):
                 inner = inner.struct_value.fields["n"]
         elif kind == 4:
             value.null_value = 0
@@ -249,46 +249,46 @@ def _delimited(number: int, data: bytes) -> bytes:
     return _varint(number << 3 | 2) + _varint(len(data)) + data
 
 
-def _flip(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
+def _flip(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
     spoiled = bytearray(data or b"\0")
-    for _ in range(chance.choice((1, 1, 3))):
-        spoiled[chance.randrange(len(spoiled))] = chance.randrange(256)
+    for _ in range(rng.choice((1, 1, 3))):
+        spoiled[rng.randrange(len(spoiled))] = rng.randrange(256)
     return bytes(spoiled)
 
 
-def _cut(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
-    return data[: chance.randrange(len(data) + 1)]
+def _cut(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
+    return data[: rng.randrange(len(data) + 1)]
 
 
-def _insert(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
-    at = chance.randrange(len(data) + 1)
-    return data[:at] + chance.randbytes(chance.choice((1, 4, 40))) + data[at:]
+def _insert(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
+    at = rng.randrange(len(data) + 1)
+    return data[:at] + rng.randbytes(rng.choice((1, 4, 40))) + data[at:]
 
 
-def _repeat(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
-    return data * chance.choice((2, 3, 9))
+def _repeat(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
+    return data * rng.choice((2, 3, 9))
 
 
-def _no_utf8(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
+def _no_utf8(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
     texts = [f.number for f in kind.fields if f.type == FieldDescriptor.TYPE_STRING] or [1]
-    return data + _delimited(chance.choice(texts), b"a\xff\xfe\xc3(")
+    return data + _delimited(rng.choice(texts), b"a\xff\xfe\xc3(")
 
 
-def _unknown(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
-    number = chance.choice((99, 19_000, 2**29 - 1))
-    return data + _delimited(number, chance.randbytes(20)) + _varint(number << 3) + _varint(2**64 - 1)
+def _unknown(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
+    number = rng.choice((99, 19_000, 2**29 - 1))
+    return data + _delimited(number, rng.randbytes(20)) + _varint(number << 3) + _varint(2**64 - 1)
 
 
-def _nested(chance: random.Random, kind: Descriptor, data: bytes) -> bytes:
+def _nested(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
     """Returns a message field that is nested deeper than any honest client would do. Parsers stop at a hundred
     levels.
     """
     fields = [f.number for f in kind.fields if f.type == FieldDescriptor.TYPE_MESSAGE] or [1]
     inner = b""
-    for _ in range(chance.choice((50, 98, 150, 3_000))):
+    for _ in range(rng.choice((50, 98, 150, 3_000))):
         # A Struct's field 1 is a map entry, whose field 2 is a Value, whose field 5 is a Struct.
         inner = _delimited(5, _delimited(1, _delimited(1, b"n") + _delimited(2, inner)))
-    return data + _delimited(chance.choice(fields), inner)
+    return data + _delimited(rng.choice(fields), inner)
 
 
 SPOILERS = (_flip, _cut, _insert, _repeat, _no_utf8, _unknown, _nested)

@@ -126,11 +126,11 @@ class Fuzz:
     async def try_method(self, method: MethodDescriptor) -> None:
         """Sends all requests to one method, one after another."""
         for number in range(REQUESTS):
-            chance = random.Random(f"{self._seed}/{method.full_name}/{number}")
-            maker = RequestMaker(chance, self._vocabulary)
-            count = chance.randint(1, MAX_FRAMES) if method.client_streaming else 1
+            rng = random.Random(f"{self._seed}/{method.full_name}/{number}")
+            maker = RequestMaker(rng, self._vocabulary)
+            count = rng.randint(1, MAX_FRAMES) if method.client_streaming else 1
             requests = [maker.request(method.input_type) for _ in range(count)]
-            impatient = chance.random() < 0.1
+            impatient = rng.random() < 0.1
             try:
                 await self._send(method, requests, IMPATIENT_S if impatient else None)
             except grpc.RpcError as error:
@@ -203,13 +203,13 @@ async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], 
 
 def count_audited_denials(clients: Clients) -> int:
     """Audit entries of refused attempts."""
-    refused = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
+    rejection = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
     count, token = 0, ""
     while True:
         page: audit_pb2.ListAuditEntriesResponse = clients.stub.ListAuditEntries(
             audit_pb2.ListAuditEntriesRequest(page_size=1000, page_token=token), timeout=DEADLINE_S, metadata=PRINCIPAL
         )
-        count += sum(e.record.outcome in refused for e in page.entries)
+        count += sum(e.record.outcome in rejection for e in page.entries)
         token = page.next_page_token
         if not token:
             return count

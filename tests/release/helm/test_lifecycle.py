@@ -234,8 +234,8 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     assert application.bring_to(shop.release("1"), db={"password": "hunter2"}) == done
     assert application.after(lambda: shop.run("kubectl set image deployment/web web=x")) == done
     assert shop.container["image"] == "web:1"
-    refusal = 'stage: the release does not list the value "image" in allowed-values'
-    assert application.bring_to(shop.release("3"), image="x") == (UpdateState.FAILED, refusal)
+    rejection = 'stage: the release does not list the value "image" in allowed-values'
+    assert application.bring_to(shop.release("3"), image="x") == (UpdateState.FAILED, rejection)
     shop.more_manifest = 'environment = { NAMESPACE = "other" }'
     assert "a different NAMESPACE" in application.bring_to(shop.release("2"))[1]
 

@@ -212,7 +212,7 @@ def test_redis_converges_to_the_applied_file(fleet: Fleet) -> None:
     fleet.apply()
     rollout.reaches("COMPLETED")
     policies = fleet.ctl("get", "policies", "-o", "json").json["policies"]
-    assert [each["id"] for each in policies] == ["cache"]
+    assert [policy["id"] for policy in policies] == ["cache"]
     assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
     assert fleet.process_ids() == running
 

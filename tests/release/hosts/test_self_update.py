@@ -155,18 +155,18 @@ def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp
     def updates() -> set[tuple[str, str, str]]:
         """The updates in the node's history: component, version and state."""
         events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get("events", [])
-        told = [each["record"]["document"] for each in events]
+        documents = [event["record"]["document"] for event in events]
         return {
-            tuple(each["values"][name] for name in ("component", "version", "state"))
-            for each in told
-            if each["type"].startswith(("component_updated", "update_"))
+            tuple(event["values"][name] for name in ("component", "version", "state"))
+            for event in documents
+            if event["type"].startswith(("component_updated", "update_"))
         }
 
     def components() -> list[dict[str, str]]:
         return list(ctl("get", "node", NODE, "-o", "json").json["node"]["actualState"]["components"])
 
     def versions() -> dict[str, str]:
-        return {each["name"]: each["version"] for each in components()}
+        return {component["name"]: component["version"] for component in components()}
 
     for component in COMPONENTS:
         host.begin(component, "1.0")
@@ -189,5 +189,5 @@ def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp
     bad = {(component, "1.2", "ROLLED_BACK") for component in COMPONENTS}
     wait_until(lambda: bad <= updates(), "the rollback", DEADLINE_S)
     wait_until(lambda: versions() == dict.fromkeys(COMPONENTS, "1.1"), "the report")
-    wait_until(lambda: all("digest" in each for each in components()), "the digests of what runs")
+    wait_until(lambda: all("digest" in component for component in components()), "the digests of what runs")
     assert updates() == good | bad

@@ -64,15 +64,15 @@ class Prometheus:
         """Returns the labels of each resulting series."""
         url = f"http://{self._address}/api/v1/query"
         reply = httpx.get(url, params={"query": query}, timeout=DEADLINE_S, trust_env=False)
-        return [each["metric"] for each in reply.raise_for_status().json()["data"]["result"]]
+        return [entry["metric"] for entry in reply.raise_for_status().json()["data"]["result"]]
 
 
 def _series(port: int) -> set[tuple[str, ...]]:
     """Returns each metric's name and label names, without the labels that identify the sender."""
     return {
-        (each.name, *sorted(n for n in each.labels if not re.match("job|instance|otel_scope_", n)))
-        for each in scrape(port)
-        if each.name != "target_info"
+        (sample.name, *sorted(n for n in sample.labels if not re.match("job|instance|otel_scope_", n)))
+        for sample in scrape(port)
+        if sample.name != "target_info"
     }
 
 
@@ -114,7 +114,7 @@ def test_alerts_for_dead_replicas_fire_and_clear_on_both_routes(
             for server in servers:
                 assert len(server.query("souverix:replica:info")) == reporting_replicas
                 firing = server.query('ALERTS{alertstate="firing", souverix_controller="global-control"}')
-                assert {each["alertname"] for each in firing} == set(alerts)
+                assert {alert["alertname"] for alert in firing} == set(alerts)
 
     with LocalFederation(tmp_path / "lab", [DomainPlan(ROOT, replicas=2)], lease_ttl_s=300) as federation:
         federation.configure(ROOT, f'[telemetry]\nendpoint = "{collector.endpoint}"\ninterval_s = 1')

@@ -67,7 +67,7 @@ class Pod:
 
     def execute(self, container_name: str, command: Sequence[str], stdin: bytes = b"") -> str:
         """Runs a command as `kubectl exec` does, and returns its standard output."""
-        [container] = [each for each in self._spec["containers"] if each["name"] == container_name]
+        [container] = [container for container in self._spec["containers"] if container["name"] == container_name]
         done = subprocess.run(self._enter(container, command), input=stdin, capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout.decode()

@@ -102,7 +102,7 @@ def test_region_survives_losing_an_etcd_member_and_a_replica(compose: Compose) -
     compose("kill", "etcd-1")
     compose("stop", "region-a-1")
     states = [json.loads(line) for line in compose("ps", "--all", "--format=json").splitlines()]
-    assert {each["Service"]: each["ExitCode"] for each in states}["region-a-1"] == 0
+    assert {state["Service"]: state["ExitCode"] for state in states}["region-a-1"] == 0
     # After containers stopped, podman 4.3's DNS server may be silent for half a minute.
     resolve = "until getent hosts region-a-2; do sleep 1; done"
     compose("exec", "-T", "region-a-2", "sh", "-c", resolve)
@@ -114,9 +114,9 @@ def test_region_survives_losing_an_etcd_member_and_a_replica(compose: Compose) -
 
 def test_processes_are_unprivileged_and_write_only_to_volumes(compose: Compose) -> None:
     script = "id -u; grep CapEff /proc/self/status; ! touch /etc/x /opt/x /usr/x 2>&1"
-    user, capabilities, *refused = compose("exec", "-T", "global", "sh", "-c", script).splitlines()
+    user, capabilities, *rejection = compose("exec", "-T", "global", "sh", "-c", script).splitlines()
     assert (user, capabilities.split()[1]) == ("10001", "0" * 16)
-    assert [line.rpartition(": ")[2] for line in refused] == ["Read-only file system"] * 3
+    assert [line.rpartition(": ")[2] for line in rejection] == ["Read-only file system"] * 3
 
 
 def test_certificate_user_signs_in_to_the_console(compose: Compose) -> None:
@@ -149,9 +149,9 @@ def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine
     )  # fmt: skip
     helm = [str(find_program("helm")), "template", "x", f"{PACKAGING}/helm/souverix"]
     options = [f"--values={PACKAGING}/helm/examples/root.yaml"]
-    options += [f"--set=controller.{each}" for each in values]
+    options += [f"--set=controller.{value}" for value in values]
     rendered = yaml.safe_load_all(subprocess.check_output([*helm, *options]))
-    made = {each["kind"]: each for each in rendered}
+    made = {document["kind"]: document for document in rendered}
     volumes = shared_dir / "pod"
     for name, text in made["ConfigMap"]["data"].items():
         machine.write(f"{volumes}/config/{name}", text)
@@ -160,8 +160,8 @@ def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine
     pod = made["StatefulSet"]["spec"]["template"]["spec"]
     for mode, container in (("--rm", *pod["initContainers"]), ("--detach", *pod["containers"])):
         mounts = [
-            f"--volume={volumes / each['name']}:{each['mountPath']}:{'ro' if each.get('readOnly') else 'rw'}"
-            for each in container["volumeMounts"]
+            f"--volume={volumes / mount['name']}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
+            for mount in container["volumeMounts"]
         ]
         command = [word.replace("$(POD_NAME)", "x-controller-0") for word in container["args"]]
         machine.run(

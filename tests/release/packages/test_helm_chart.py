@@ -53,7 +53,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iter
 def objects(helm: Path, example: str, *options: str) -> Mapping[tuple[str, str], Any]:
     """What the chart makes of an example, by kind and name."""
     text = call(helm, "template", "x", CHART, "--values", EXAMPLES[example], *options)
-    return {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(text)}
+    return {(document["kind"], document["metadata"]["name"]): document for document in yaml.safe_load_all(text)}
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
@@ -101,7 +101,7 @@ def test_global_values_apply_to_all_pods_and_component_values_to_their_own(helm:
     file = tmp_path / "values.yaml"
     file.write_text(yaml.safe_dump(values))
     made = objects(helm, "region", f"--values={file}").values()
-    workloads = [each for each in made if each["kind"] in {"Deployment", "StatefulSet"}]
+    workloads = [document for document in made if document["kind"] in {"Deployment", "StatefulSet"}]
     assert len(workloads) == 3
     for workload in workloads:
         is_etcd = workload["metadata"]["name"] == "x-etcd"
@@ -109,7 +109,7 @@ def test_global_values_apply_to_all_pods_and_component_values_to_their_own(helm:
         assert workload["metadata"]["annotations"] == {"team": "fleet"}
         assert {*pod["metadata"]["annotations"]} == {"all", "own" if is_etcd else "checksum/settings"}
         assert [*pod["spec"]["affinity"]] == ["podAntiAffinity" if is_etcd else "nodeAffinity"]
-        variables = [each["name"] for each in pod["spec"]["containers"][0]["env"]]
+        variables = [entry["name"] for entry in pod["spec"]["containers"][0]["env"]]
         assert variables == ["POD_NAME", "ALL", *["OWN"] * is_etcd]
         security = pod["spec"]["securityContext"]
         assert {*security} == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
@@ -123,16 +123,16 @@ def test_backup_webhook_and_metrics_settings_match_the_pod(helm: Path, tmp_path:
     replicas = made["StatefulSet", "x-controller"]["spec"]
     pod = replicas["template"]["spec"]
     (container,) = pod["containers"]
-    mounted = {each["mountPath"]: each["name"] for each in container["volumeMounts"]}
+    mounted = {mount["mountPath"]: mount["name"] for mount in container["volumeMounts"]}
 
-    claims = [each["metadata"]["name"] for each in replicas["volumeClaimTemplates"]]
+    claims = [replica["metadata"]["name"] for replica in replicas["volumeClaimTemplates"]]
     assert [mounted[str(config.controller.data_dir)], mounted[config.backup.directory]] == claims
-    secrets = {each["name"]: each.get("secret", {}).get("secretName") for each in pod["volumes"]}
+    secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod["volumes"]}
     assert secrets[mounted[str(config.webhooks[0].secret_file.parent)]] == "region-a-webhooks"
     assert container["envFrom"] == [{"secretRef": {"name": "region-a-s3"}}]
 
     (scraped,) = made["PodMonitor", "x-controller"]["spec"]["podMetricsEndpoints"]
-    (port,) = [each["containerPort"] for each in container["ports"] if each["name"] == scraped["port"]]
+    (port,) = [port["containerPort"] for port in container["ports"] if port["name"] == scraped["port"]]
     assert config.telemetry.prometheus_address == f"0.0.0.0:{port}"
     rules = made["NetworkPolicy", "x-controller"]["spec"]["ingress"]
     assert [{"port": port}] in [rule["ports"] for rule in rules]
@@ -169,12 +169,14 @@ def test_an_upgrade_neither_drops_nor_adds_the_shared_volume(helm: Path, cluster
 
 def secrets_in(manifest: str) -> list[str]:
     return [
-        json.dumps(each["data"], sort_keys=True) for each in yaml.safe_load_all(manifest) if each["kind"] == "Secret"
+        json.dumps(document["data"], sort_keys=True)
+        for document in yaml.safe_load_all(manifest)
+        if document["kind"] == "Secret"
     ]
 
 
 @pytest.mark.parametrize(
-    ("example", "setting", "said"),
+    ("example", "setting", "expected_text"),
     [
         ("edge-zone", "controller.replicas=2", "multiple replicas require etcd"),
         ("edge-zone", "controller.tlsSecret=x", "either controller.caSecret or"),
@@ -188,9 +190,9 @@ def secrets_in(manifest: str) -> list[str]:
         ("region", "controller.replica=3", "replica"),
     ],
 )
-def test_invalid_values_are_reported(helm: Path, example: str, setting: str, said: str) -> None:
+def test_invalid_values_are_reported(helm: Path, example: str, setting: str, expected_text: str) -> None:
     command: list[str | Path] = [helm, "template", "x", CHART, "--set", setting]
     command += ["--values", EXAMPLES[example]]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode != 0
-    assert said in done.stderr
+    assert expected_text in done.stderr

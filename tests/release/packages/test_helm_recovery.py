@@ -88,7 +88,7 @@ class Release:
             text=True,
         )
         assert ("livenessProbe" in manifest) != maintenance
-        objects = {each["kind"]: each for each in yaml.safe_load_all(manifest)}
+        objects = {document["kind"]: document for document in yaml.safe_load_all(manifest)}
         files = {
             secret: {file.name: file.read_bytes() for file in (self.directory / secret).iterdir()}
             for secret in ("keys", "ca", "etcd")

@@ -265,8 +265,8 @@ def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine
 
 def dependencies(packages: list[Path]) -> set[str]:
     """The names of the packages of Debian that these depend on; of alternatives, the first."""
-    fields = [subprocess.check_output(["dpkg-deb", "--field", each, "Depends"]) for each in packages]
-    return {each.split()[0] for each in b",".join(fields).decode().split(",")} - {*NAMES}
+    fields = [subprocess.check_output(["dpkg-deb", "--field", package, "Depends"]) for package in packages]
+    return {part.split()[0] for part in b",".join(fields).decode().split(",")} - {*NAMES}
 
 
 @pytest.mark.parametrize(("release", "suite"), [("12", "bookworm"), ("13", "trixie")])
@@ -345,11 +345,11 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared_
 def test_lintian_finds_nothing(shared_dir: Path) -> None:
     # The others are made in the same way, and have so many files that lintian needs minutes.
     packages = [shared_dir / f"souverix-{name}.deb" for name in ("console", "export", "node")]
-    ran = subprocess.run(
+    result = subprocess.run(
         ["lintian", "--allow-root", "--fail-on", "error,warning", *packages],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(machine: Machine, shared_dir: Path) -> None:

@@ -91,8 +91,8 @@ def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
     config = load_example_config(tmp_path)
     data_dir = config.controller.data_dir
     written = [data_dir, data_dir / "keys", config.blob_directory, Path(config.log.archive_dir or data_dir / "archive")]
-    ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
-    assert ran.returncode == 0, ran.stderr
+    result = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
+    assert result.returncode == 0, result.stderr
 
 
 def test_controller_unit_protects_keys_and_configuration(tmp_path: Path) -> None:
@@ -102,8 +102,8 @@ def test_controller_unit_protects_keys_and_configuration(tmp_path: Path) -> None
     assert config.trust.signing_key is not None
     named = (str(config.trust.signing_key.parent), config.ca.directory, config.tls.directory)
     for read in map(Path, named):
-        ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
-        assert "Read-only file system" in ran.stderr
+        result = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
+        assert "Read-only file system" in result.stderr
 
 
 @pytest.mark.parametrize("unit", AGENTS, ids=lambda unit: unit.stem)
@@ -115,8 +115,8 @@ def test_agent_unit_allows_writing_state_and_certificate(unit: Path, tmp_path: P
     (start,) = re.findall(r"^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     arguments = shlex.split(start)
     state = Path(arguments[arguments.index("--state-dir") + 1])
-    ran = write_in_sandbox(unit, tmp_path / "machine", state, files.certificate.parent)
-    assert ran.returncode == 0, ran.stderr
+    result = write_in_sandbox(unit, tmp_path / "machine", state, files.certificate.parent)
+    assert result.returncode == 0, result.stderr
     denied = write_in_sandbox(unit, tmp_path / "machine", Path("/etc/souverix"))
     assert "Read-only file system" in denied.stderr
 

@@ -49,13 +49,13 @@ PARTS = {
 }
 
 
-def some_versions(ecosystem: str, chance: random.Random) -> list[str]:
+def some_versions(ecosystem: str, rng: random.Random) -> list[str]:
     versions = {"".join(parts) for parts in product(*PARTS[ecosystem])} - {"0"}
-    return chance.sample(sorted(versions), VERSIONS)
+    return rng.sample(sorted(versions), VERSIONS)
 
 
 def test_debian_agrees_with_dpkg() -> None:
-    dpkg, chance = find_program("dpkg"), random.Random(1)
+    dpkg, rng = find_program("dpkg"), random.Random(1)
 
     @functools.cache
     def is_below(one: str, other: str) -> bool:
@@ -63,7 +63,7 @@ def test_debian_agrees_with_dpkg() -> None:
         assert done.returncode in (0, 1)
         return done.returncode == 0
 
-    versions = some_versions("Debian", chance)
+    versions = some_versions("Debian", rng)
     versions.sort(key=functools.cmp_to_key(lambda one, other: -is_below(one, other)))
     rank = {"0": -1, versions[0]: 0}
     for lower, version in pairwise(versions):
@@ -72,12 +72,12 @@ def test_debian_agrees_with_dpkg() -> None:
     assert len(distinct) < len(versions), "some versions have two spellings"
 
     for _ in range(RECORDS):
-        bounds = sorted(chance.sample(distinct, chance.choice((2, 4, 6))), key=rank.__getitem__)
-        bounds[0] = chance.choice(("0", bounds[0]))
-        kind = chance.choice(("fixed", "last_affected"))
+        bounds = sorted(rng.sample(distinct, rng.choice((2, 4, 6))), key=rank.__getitem__)
+        bounds[0] = rng.choice(("0", bounds[0]))
+        kind = rng.choice(("fixed", "last_affected"))
         pairs = list(zip(bounds[::2], bounds[1::2], strict=True))
-        events = [each for first, end in pairs for each in (f"introduced={first}", f"{kind}={end}")]
-        chance.shuffle(events)
+        events = [bound for first, end in pairs for bound in (f"introduced={first}", f"{kind}={end}")]
+        rng.shuffle(events)
         entry = osv_affected("Debian:12", "oak", " ".join(events))
         advisory = read_advisory(osv_record("x_1", osv_affected("Debian:13", "oak", "introduced=0"), entry))
         for version in versions:
@@ -89,18 +89,18 @@ def test_debian_agrees_with_dpkg() -> None:
             assert evaluate(advisory, binary)[:2] == expected, (version, events)
 
 
-def any_entry(ecosystem: str, name: str, versions: list[str], chance: random.Random) -> dict[str, Any]:
+def any_entry(ecosystem: str, name: str, versions: list[str], rng: random.Random) -> dict[str, Any]:
     """Returns an entry whose events are in any order, and need not alternate."""
-    first, *others = chance.sample(versions, chance.randint(1, 6))
-    end = chance.choice(("fixed", "last_affected"))
-    events = [f"introduced={chance.choice(('0', first))}"]
-    events += [f"{chance.choice(('introduced', end, end))}={version}" for version in others]
-    chance.shuffle(events)
+    first, *others = rng.sample(versions, rng.randint(1, 6))
+    end = rng.choice(("fixed", "last_affected"))
+    events = [f"introduced={rng.choice(('0', first))}"]
+    events += [f"{rng.choice(('introduced', end, end))}={version}" for version in others]
+    rng.shuffle(events)
     entry = osv_affected(ecosystem, name, " ".join(events))
     if ecosystem == "Go":
         entry["ranges"][0]["type"] = "SEMVER"
     else:
-        entry["versions"] = chance.sample(versions, chance.randint(0, 2))
+        entry["versions"] = rng.sample(versions, rng.randint(0, 2))
     return entry
 
 
@@ -109,12 +109,12 @@ def any_entry(ecosystem: str, name: str, versions: list[str], chance: random.Ran
     [("PyPI", "oak", "pkg:pypi/oak@"), ("Go", "example.org/oak", "pkg:golang/example.org/oak@v")],
 )
 def test_languages_agree_with_osv_scanner(ecosystem: str, name: str, purl: str, tmp_path: Path) -> None:
-    chance = random.Random(1)
-    versions = some_versions(ecosystem, chance)
+    rng = random.Random(1)
+    versions = some_versions(ecosystem, rng)
     records = []
     for number in range(RECORDS):
-        names = chance.choices((name, name, f"{name}-other"), k=chance.randint(1, 2))
-        entries = [any_entry(ecosystem, each, versions, chance) for each in names]
+        names = rng.choices((name, name, f"{name}-other"), k=rng.randint(1, 2))
+        entries = [any_entry(ecosystem, name, versions, rng) for name in names]
         withdrawn = {} if number % 20 else {"withdrawn": "2026-01-01T00:00:00Z"}
         records.append(osv_record(f"x_TEST-{number}", *entries, **withdrawn))
     write_archive(tmp_path, ecosystem, map(json.loads, records))
@@ -126,7 +126,7 @@ def test_languages_agree_with_osv_scanner(ecosystem: str, name: str, purl: str, 
         for advisory, component in product(map(read_advisory, records), read_sbom(sbom).components)
     }
     found = {pair for pair, status in ours.items() if status is MatchStatus.AFFECTED}
-    assert found == {(each.advisory, each.version) for each in theirs}
+    assert found == {(entry.advisory, entry.version) for entry in theirs}
     counts = Counter(ours.values())
     assert min(counts[MatchStatus.AFFECTED], counts[MatchStatus.NOT_AFFECTED]) > RECORDS * VERSIONS / 4
     assert not counts[MatchStatus.UNKNOWN]

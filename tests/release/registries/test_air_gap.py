@@ -114,10 +114,10 @@ def gap(tmp_path: Path) -> Iterator[Gap]:
     federation = LocalFederation(tmp_path / "federation", plans)
     with podman_machine(tmp_path) as machine, federation:
         federation.start_all()
-        made = Gap(federation, machine, tmp_path)
-        made.carry(made.top, ZONE)
+        gap = Gap(federation, machine, tmp_path)
+        gap.carry(gap.top, ZONE)
         federation.wait_for_authority(ZONE)
-        yield made
+        yield gap
 
 
 def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_it(

@@ -55,7 +55,7 @@ def top(tmp_path_factory: pytest.TempPathFactory, cosign: Cosign) -> Iterator[Ct
 
 
 def fulfilled_requirements(artifact: Any) -> set[str]:
-    return {each.removeprefix("REQUIREMENT_") for each in artifact["verdict"].get("fulfilled", ())}
+    return {requirement.removeprefix("REQUIREMENT_") for requirement in artifact["verdict"].get("fulfilled", ())}
 
 
 def sbom_file(path: Path, count: int, time: str = "2026-01-01T00:00:00Z") -> Path:
@@ -77,11 +77,11 @@ def test_cosign_2_and_3_images_are_verified_with_their_sboms_and_share_layers(
         assert (artifact["id"], spec["component"]) == (f"gateway-{major}-0", "gateway")
         assert (spec["version"], spec["digest"]) == (f"{major}.0", image.digest)
         assert (artifact["verdict"]["state"], fulfilled_requirements(artifact)) == (VERIFIED, {"SIGNATURE", "SBOM"})
-        assert ["blob" in each for each in spec["envelopes"]] == [False, True, True]
+        assert ["blob" in envelope for envelope in spec["envelopes"]] == [False, True, True]
         for content, architecture in zip(spec["platforms"], ("amd64", "arm64"), strict=True):
             expected = image.blobs.image(image.digest, architecture)
             assert content["imageId"] == expected.id
-            assert [each["digest"] for each in content["payloads"]] == [each.digest for each in expected.blobs]
+            assert [payload["digest"] for payload in content["payloads"]] == [blob.digest for blob in expected.blobs]
         assert f"; {had} already present" in printed.err
     again = top("create", "image", "--domain", "global", image.reference)
     assert "0 payloads uploaded" in again.err
@@ -90,7 +90,9 @@ def test_cosign_2_and_3_images_are_verified_with_their_sboms_and_share_layers(
 
 def test_a_moved_tag_changes_nothing_and_is_not_signed(top: Ctl, registry: Registry, cosign: Cosign) -> None:
     blobs, tagged = Blobs(), f"{registry.address}/moved:1.0"
-    signed, other = (blobs.manifest("amd64", layer({"a": each}), types=DOCKER_TYPES)["digest"] for each in (b"1", b"2"))
+    signed, other = (
+        blobs.manifest("amd64", layer({"a": content}), types=DOCKER_TYPES)["digest"] for content in (b"1", b"2")
+    )
     cosign.sign(registry.push(blobs, signed, "moved:1.0"), 2)
     assert top(*IMPORT, tagged).json["artifact"]["verdict"]["state"] == VERIFIED
 
@@ -105,7 +107,9 @@ def test_a_moved_tag_changes_nothing_and_is_not_signed(top: Ctl, registry: Regis
 
 def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(top: Ctl, registry: Registry) -> None:
     blobs = Blobs()
-    digest = blobs.index(*(blobs.manifest(each, layer({"a": os.urandom(9)})) for each in ("amd64", "arm64")))
+    digest = blobs.index(
+        *(blobs.manifest(architecture, layer({"a": os.urandom(9)})) for architecture in ("amd64", "arm64"))
+    )
     registry.push(blobs, digest, "swapped:1")
     command = (*IMPORT, f"{registry.address}/swapped:1", "--architecture", "linux/arm64")
     last = blobs.image(digest, "arm64").layers[-1].digest
@@ -117,7 +121,9 @@ def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(top: Ctl, registr
     registry.file_of(last).write_bytes(blobs[last])
     printed = top(*command)
     assert "1 payload uploaded" in printed.err
-    assert [each["platform"] for each in printed.json["artifact"]["spec"]["platforms"]] == [{"architecture": "arm64"}]
+    assert [architecture["platform"] for architecture in printed.json["artifact"]["spec"]["platforms"]] == [
+        {"architecture": "arm64"}
+    ]
     assert "ABSENT" in top("get", "payload", blobs.image(digest, "amd64").layers[-1].digest).out
     assert len(top(*command[:-2]).json["artifact"]["spec"]["platforms"]) == 2
 
@@ -147,8 +153,8 @@ def test_untrusted_sboms_do_not_replace_existing_ones(
     reference = registry.push(blobs, digest := blobs.index(manifest), "displaced:1")
     cosign.attest(reference, 3, "cyclonedx", sbom_file(tmp_path / "true", 1))
     newer = json.loads(sbom_file(tmp_path / "newer", 0, "2026-02-01T00:00:00Z").read_text())
-    for each in (digest, manifest["digest"]):
-        attested = in_toto_statement(CYCLONEDX_TYPE, newer, each.partition(":")[2])
+    for subject_digest in (digest, manifest["digest"]):
+        attested = in_toto_statement(CYCLONEDX_TYPE, newer, subject_digest.partition(":")[2])
         envelope = signed_envelope(CryptoSigner.generate_ed25519(), attested).document
         attached = {
             "schemaVersion": 2,
@@ -156,7 +162,7 @@ def test_untrusted_sboms_do_not_replace_existing_ones(
             "config": blobs.add(oci.CONFIG_TYPES[0], {}),
             "layers": [blobs.add("application/vnd.dsse.envelope.v1+json", envelope)],
         }
-        tag = f"displaced:{fallback_tag(each)}.att"
+        tag = f"displaced:{fallback_tag(subject_digest)}.att"
         registry.push(blobs, blobs.add(oci.MANIFEST, attached)["digest"], tag)
 
     printed = top(*IMPORT, reference, "--component-version", "1")
@@ -179,7 +185,7 @@ def test_cosign_2_signature_certificates_chain_to_a_trusted_root(
     cosign.sign(reference, 2, f"--certificate={leaf}", f"--certificate-chain={chain}")
     artifact = top(*IMPORT, reference, "--component-version", "1", "--dry-run").json["artifact"]
     (envelope,) = artifact["spec"]["envelopes"]
-    certificates = [base64.b64decode(each) for each in envelope["certificates"]]
+    certificates = [base64.b64decode(certificate) for certificate in envelope["certificates"]]
     assert verify_chain(certificates, root.certificate, now_ms).key == key
     top("get", "artifact", "global/certified-1", code=ExitCode.NOT_FOUND)
 
@@ -210,5 +216,5 @@ def test_large_envelopes_from_files_become_blobs(top: Ctl, tmp_path: Path) -> No
     release = ("--kind=files", "--component=large", "--component-version=1", f"--digest=sha256:{DIGEST}")
     top("create", "artifact", "global/large", *release, "--envelope", str(files[0]))
     artifact = top("create", "envelope", "global/large", str(files[1]), "-o", "json").json["artifact"]
-    assert [list(each) for each in artifact["spec"]["envelopes"]] == [["blob"]] * 2
-    assert [each["reason"] for each in artifact["verdict"]["findings"][:2]] == ["SIGNER_UNKNOWN"] * 2
+    assert [list(envelope) for envelope in artifact["spec"]["envelopes"]] == [["blob"]] * 2
+    assert [finding["reason"] for finding in artifact["verdict"]["findings"][:2]] == ["SIGNER_UNKNOWN"] * 2

@@ -112,4 +112,4 @@ def test_distribution_has_no_referrers_api_and_requires_oci_media_types(
         assert client.get(f"referrers/{digest}").status_code == 404
         assert client.get("manifests/3.0").status_code == 404
         listed = client.get(f"manifests/{fallback_tag(digest)}", headers={"Accept": oci.INDEX}).json()
-    assert [each["artifactType"] for each in listed["manifests"]] == ["application/vnd.oci.empty.v1+json"]
+    assert [manifest["artifactType"] for manifest in listed["manifests"]] == ["application/vnd.oci.empty.v1+json"]

@@ -64,5 +64,5 @@ def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) 
         found = {question: store.find(parse_package_query(*question)) for question in ANSWERS}
         store.close()
         for question, purls in ANSWERS.items():
-            assert [each.purl for each in found[question].versions] == purls
+            assert [version.purl for version in found[question].versions] == purls
             assert found[question].affected.tolist() == [bool(purls)]

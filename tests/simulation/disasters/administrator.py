@@ -102,9 +102,9 @@ class Administrator:
 
     def withdraw_trust(self) -> None:
         """Retires a zone, revokes its controller, or revokes one of its certificates."""
-        fleet, chance = self._fleet, self._world.chance
-        zone = chance.choice(fleet.zones)
-        draft = chance.choice([self._retire, self._revoke_controller, self._revoke_certificate])
+        fleet, rng = self._fleet, self._world.chance
+        zone = rng.choice(fleet.zones)
+        draft = rng.choice([self._retire, self._revoke_controller, self._revoke_certificate])
         if self._world.happens(0.7):
             fleet.disconnect(zone)
 
@@ -124,7 +124,7 @@ class Administrator:
             state = proposal.state
             if not recovery.is_recovering(state, proposal.identity):
                 return
-            undone = {each.zone for each in self.withdrawals if each.is_undone(state)}
+            undone = {withdrawal.zone for withdrawal in self.withdrawals if withdrawal.is_undone(state)}
             members = set(state.authority.records)
             for zone in self._fleet.zones:
                 if zone in undone | self._fleet.stolen and zone.domain in members:
@@ -139,7 +139,7 @@ class Administrator:
 
     def admit(self, zone: Controller) -> None:
         """Admits a zone that the victim does not know, unless it was revoked or has no grant to present."""
-        if any(each.zone is zone and each.key.aspect == STREAM_SEALED for each in self.withdrawals):
+        if any(withdrawal.zone is zone and withdrawal.key.aspect == STREAM_SEALED for withdrawal in self.withdrawals):
             self._fleet.stolen.add(zone)
             return
         victim, child = self._fleet.victim, leader_of(zone)
@@ -200,11 +200,11 @@ class Administrator:
             ]
 
         def remember(withdrawals: list[Withdrawal] | None, error: Exception | None) -> None:
-            for each in withdrawals or ():
-                self._world.trace(f"{at.name} writes a {each.key.aspect} for {each.zone.name}")
-                self._figures.retirements += each.key.aspect == RETIREMENT
-                self._figures.expulsions += each.key.aspect == STREAM_SEALED
-                self.withdrawals.append(each)
+            for withdrawal in withdrawals or ():
+                self._world.trace(f"{at.name} writes a {withdrawal.key.aspect} for {withdrawal.zone.name}")
+                self._figures.retirements += withdrawal.key.aspect == RETIREMENT
+                self._figures.expulsions += withdrawal.key.aspect == STREAM_SEALED
+                self.withdrawals.append(withdrawal)
 
         if at.leader is not None:
             at.leader.submit(decide, remember)
@@ -212,4 +212,4 @@ class Administrator:
 
 def positions_of(state: FederationState) -> dict[StreamId, Position]:
     """Returns how far each stream is valid in a state."""
-    return {stream: last_valid_position(held) for stream, held in state.streams.items()}
+    return {stream: last_valid_position(stream_state) for stream, stream_state in state.streams.items()}

@@ -41,9 +41,11 @@ class Checks:
         victim = self._fleet.victim
         if not self._has_detected_restore(state):
             return
-        for each in self._list_valid(state):
-            if each.is_undone(state) and leader.extends_trust and not self._believes_parent(each):
-                raise InvariantViolated("I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}")
+        for withdrawal in self._list_valid(state):
+            if withdrawal.is_undone(state) and leader.extends_trust and not self._believes_parent(withdrawal):
+                raise InvariantViolated(
+                    "I30", f"{victim.name} trusts {withdrawal.zone.name} despite its {withdrawal.key.aspect}"
+                )
 
     def _has_detected_restore(self, state: FederationState) -> bool:
         """A revocation or a key grant also raises the incarnation, but tells a controller nothing about its disk."""
@@ -53,12 +55,13 @@ class Checks:
         own = {victim.incarnation, victim.origin(state).incarnation}
         own.update(stream.origin.incarnation for stream in state.own_streams())
         return any(
-            each > restored and get_restore_number(each) not in ("", get_restore_number(restored)) for each in own
+            incarnation > restored and get_restore_number(incarnation) not in ("", get_restore_number(restored))
+            for incarnation in own
         )
 
     def _list_valid(self, state: FederationState) -> list[Withdrawal]:
         withdrawals = self._administrator.withdrawals
-        withdrawals[:] = [each for each in withdrawals if not each.is_void(state)]
+        withdrawals[:] = [withdrawal for withdrawal in withdrawals if not withdrawal.is_void(state)]
         return withdrawals
 
     def _believes_parent(self, withdrawal: Withdrawal) -> bool:
@@ -75,21 +78,21 @@ class Checks:
         fleet, victim = self._fleet, self._fleet.victim
         state, in_sync = leader_of(victim).state, set(filter(self._is_in_sync, fleet.peers))
         revoked = state.validity.restrictions.revoked_incarnation(victim.name)
-        for each in self._list_valid(state):
-            is_linked = each.zone in fleet.zones and each.zone.is_linked
-            if is_linked and each.zone.domain in state.authority.retired:
-                raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
+        for withdrawal in self._list_valid(state):
+            is_linked = withdrawal.zone in fleet.zones and withdrawal.zone.is_linked
+            if is_linked and withdrawal.zone.domain in state.authority.retired:
+                raise InvariantViolated("I31", f"{withdrawal.zone.name} is retired, and still linked")
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
-            is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
-            if each.is_effective(state):
-                if self._is_only_repeated(each, state):
+            is_due = withdrawal.key.aspect == RETIREMENT or withdrawal.zone.domain in state.authority.records
+            if withdrawal.is_effective(state):
+                if self._is_only_repeated(withdrawal, state):
                     continue
-                each.witnesses |= in_sync - self._find_rejecting_peers(each)
-                each.witnessed_in = victim.origin(state).incarnation
-            elif each.witnessed_in <= revoked and fleet.root not in each.witnesses & in_sync:
+                withdrawal.witnesses |= in_sync - self._find_rejecting_peers(withdrawal)
+                withdrawal.witnessed_in = victim.origin(state).incarnation
+            elif withdrawal.witnessed_in <= revoked and fleet.root not in withdrawal.witnesses & in_sync:
                 continue  # The zones' copies have a revoked signature, so only the parent can vouch for them.
-            elif is_due and each.witnesses & in_sync and not leader_of(victim).proposal().signing_blocked:
-                raise InvariantViolated("I31", f"{victim.name} has not recovered {each.key}")
+            elif is_due and withdrawal.witnesses & in_sync and not leader_of(victim).proposal().signing_blocked:
+                raise InvariantViolated("I31", f"{victim.name} has not recovered {withdrawal.key}")
         has_healthy_parent = fleet.root in in_sync and not self._is_recovering(fleet.root)
         can_write = not leader_of(victim).proposal().signing_blocked
         if has_healthy_parent and can_write and self._is_recovering(victim):
@@ -100,7 +103,7 @@ class Checks:
 
         Peers then witness the repetition, which is checked separately, and which a revocation can void.
         """
-        others = {each.write.stamp for each in self._administrator.withdrawals}
+        others = {withdrawal.write.stamp for withdrawal in self._administrator.withdrawals}
         others.discard(withdrawal.write.stamp)
         return withdrawal.predates_restore and all(
             write.stamp in others and not covers(write.context, withdrawal.write.dot)
@@ -134,9 +137,9 @@ class Checks:
         for controller in filter(self._is_recovering, fleet.members):
             raise InvariantViolated("I32", f"{controller.name} is still in recovery mode")
         state = leader_of(fleet.victim).state
-        for each in self._list_valid(state):
-            if each.is_undone(state) and not each.predates_restore:
-                raise InvariantViolated("I32", f"{each.zone.name} is stolen, but a member")
+        for withdrawal in self._list_valid(state):
+            if withdrawal.is_undone(state) and not withdrawal.predates_restore:
+                raise InvariantViolated("I32", f"{withdrawal.zone.name} is stolen, but a member")
         for zone in fleet.zones:
             if zone not in fleet.stolen and zone.domain not in state.authority.records:
                 raise InvariantViolated("I32", f"{zone.name} is locked out")

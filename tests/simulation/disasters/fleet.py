@@ -27,7 +27,7 @@ class DisasterFleet(Fleet):
         super().__init__(world, parents)
         self.max_child_events = MAX_CHILD_EVENTS
         self.victim = self.controllers[victim]
-        self.zones = [each for each in self.controllers if each.parent == victim]
+        self.zones = [controller for controller in self.controllers if controller.parent == victim]
         #: The controllers that have a link with the victim.
         self.peers = self.controllers[:victim] + self.zones
         #: The peers that cannot reach the victim.
@@ -79,7 +79,7 @@ class DisasterFleet(Fleet):
         raise InvariantViolated("I15", f"the fleet is not at rest after {REST_ROUNDS} ticks")
 
     def _is_quiet(self) -> bool:
-        if any(each.leader is None or each.leader.is_busy for each in self.controllers):
+        if any(controller.leader is None or controller.leader.is_busy for controller in self.controllers):
             return False
         return all(child.is_in_sync for child in self.controllers[1:] if self._is_usable(child))
 

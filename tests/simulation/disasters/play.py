@@ -115,7 +115,7 @@ class _Story:
         self._settle()
         leader = leader_of(self._fleet.victim)
         if is_recovering(leader.state, leader.identity) and any(
-            each.is_undone(leader.state) for each in self._administrator.withdrawals
+            withdrawal.is_undone(leader.state) for withdrawal in self._administrator.withdrawals
         ):
             self._run(partial(self._administrator.confirm, positions))
 
@@ -123,7 +123,7 @@ class _Story:
         """Returns the backups of the controllers that will be restored, and the victim's stream positions."""
         fleet = self._fleet
         lost = [c for c in fleet.controllers if c is fleet.victim or self._world.happens(ALSO_RESTORED)]
-        backups = {each: fleet.backups.take(each) for each in lost}
+        backups = {controller: fleet.backups.take(controller) for controller in lost}
         return backups, positions_of(leader_of(fleet.victim).state)
 
     def _change_membership(self) -> None:

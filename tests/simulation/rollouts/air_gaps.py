@@ -52,11 +52,13 @@ class AirGaps:
     def play(self, version: int) -> None:
         """Plays the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
         world, rollouts = self._world, self._rollouts
-        domains = [each for each in self._tree.list_subtree(ROOT) if self._is_self_managed(each)]
-        if not (zones := [each for each in domains if each != ROOT]):
+        domains = [
+            other_domain for other_domain in self._tree.list_subtree(ROOT) if self._is_self_managed(other_domain)
+        ]
+        if not (zones := [domain for domain in domains if domain != ROOT]):
             return
         chosen = world.chance.sample(zones, min(len(zones), self._pick((1, 1, 2))))
-        self._sites = [each for each in zones if each in chosen]
+        self._sites = [zone for zone in zones if zone in chosen]
         self._start_policy(domains, version)
 
         self._release(self._pick(VALUES))
@@ -86,16 +88,16 @@ class AirGaps:
         """Returns whether every domain of a subtree is its own master-of-record, as in a real site."""
         fleet, state = self._rollouts.fleet, self._rollouts.replica().state
         return domain == ROOT or all(
-            (controller := fleet.controller_of_domain.get(each)) is not None
-            and self._tree.is_master_of_record(controller.name, each)
-            and not is_hidden_by_collision(state, each)
-            for each in self._tree.list_subtree(domain)
+            (controller := fleet.controller_of_domain.get(other_domain)) is not None
+            and self._tree.is_master_of_record(controller.name, other_domain)
+            and not is_hidden_by_collision(state, other_domain)
+            for other_domain in self._tree.list_subtree(domain)
         )
 
     def _start_policy(self, domains: Sequence[str], version: int) -> None:
         world, users, pick = self._world, self._users, self._pick
-        remote = [each for each in domains if self._is_in_site(each)]
-        connected = [each for each in domains if each not in remote]
+        remote = [domain for domain in domains if self._is_in_site(domain)]
+        connected = [domain for domain in domains if domain not in remote]
         places = [*self._sites, *(pick(remote) for _ in range(world.between(1, 3)))]
         if not world.happens(SITES_ONLY):
             places = [pick(connected), pick(connected), *places]

@@ -69,7 +69,7 @@ class AtRest:
 
     def check_finished(self) -> None:
         """I19: all nodes are up to date, and all rollouts, jobs and prunes have completed."""
-        unfinished = [describe(each) for each in self.unfinished()]
+        unfinished = [describe(policy) for policy in self.unfinished()]
         require(not unfinished, "I19", f"these never complete: {unfinished}")
         self.check_up_to_date()
         self.check()
@@ -90,7 +90,7 @@ class AtRest:
             require(self._is_true(twin, delay), "I27", f"{described}, and nothing explains why {delay.message}")
         if any(delay.reason == drift_pb2.DELAY_REASON_APPROVAL for delay in delays):
             return
-        fields = {each.field for each in twin.drift.objects if each.governed.component == name}
+        fields = {entry.field for entry in twin.drift.objects if entry.governed.component == name}
         require(fields, "I27", f"{described}, but has no drift")
         if fields <= {field for delay in delays for field in delay.fields}:
             return
@@ -104,7 +104,7 @@ class AtRest:
             return rollouts.may_have_lost_writes
         if delay.reason == drift_pb2.DELAY_REASON_GUARDED:
             specs = map(twin.declaration.merge, (self.export, rollouts.specs(twin.pins)))
-            return any(self._is_guarded(twin, *each) for spec in specs for each in spec.items())
+            return any(self._is_guarded(twin, *entry) for spec in specs for entry in spec.items())
         if not delay.policy:
             return False  # At rest, every edit without a rollout has reached the online nodes.
         policy, status = (next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy])
@@ -118,7 +118,7 @@ class AtRest:
             return status.state == rollout_pb2.ROLLOUT_STATE_ABORTED
         # A running rollout may only wait for a canary, or for slots that will not become free on their own.
         may_be_stalled = (
-            any(each.node.has_failed or not each.node.is_online for each in self.twins)
+            any(twin.node.has_failed or not twin.node.is_online for twin in self.twins)
             or rollouts.checks.has_replaced_holder(policy.name)
             or rollouts.may_have_lost_writes
             or self._lacks_tagged_canary(policy, status)

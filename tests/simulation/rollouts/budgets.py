@@ -46,7 +46,7 @@ class Budgets:
             node
             for node in rollouts.nodes.values()
             if (node.update and node.update.policy == policy)
-            or any(each.broken_by == policy for each in node.components.values())
+            or any(component.broken_by == policy for component in node.components.values())
             if not (node in self.exempt or rollouts.fleet.is_retired(node.domain))
         ]
         names_by_lead = defaultdict[str, list[str]](list)

@@ -67,16 +67,16 @@ class Checks:
 
     def has_replaced_holder(self, name: str) -> bool:
         """Returns whether any domain's slots for a policy or job have had more than one holder."""
-        return any(run.name == name and len(each) > 1 for run, each in self._holders.items())
+        return any(run.name == name and len(holder) > 1 for run, holder in self._holders.items())
 
     def has_run(self, node: Node, job: str) -> bool:
         """Returns whether a node has run a job's command successfully."""
-        return any(self.jobs[each] == job and succeeded for each, succeeded in node.commands.items())
+        return any(self.jobs[command_id] == job and succeeded for command_id, succeeded in node.commands.items())
 
     def _trace(self, controller: str, node: Node, record: Assignment) -> None:
         """Prints a node's new assignment in a verbose simulation."""
         if self._world.verbose:
-            steps = [f"{each.id} {StepState(each.state).name}" for each in record.steps]
+            steps = [f"{step.id} {StepState(step.state).name}" for step in record.steps]
             self._world.trace(f"{controller} assigns {node.name} {sorted(record.pins.values())} {steps}")
 
     # Controllers.
@@ -116,7 +116,9 @@ class Checks:
             return
         self._holders[run].add(record.holder)
         if self._world.verbose:
-            counts = {each: count for each in NODE_STATES if (count := count_nodes(record.waves, each))}
+            counts = {
+                node_state: count for node_state in NODE_STATES if (count := count_nodes(record.waves, node_state))
+            }
             progress = (
                 f"{enum_field_name(record, 'state')} wave {record.released_waves} {record.reason}"
                 if record.state
@@ -171,7 +173,7 @@ class Checks:
         lead, nodes = read_run_record(new.facts, run, lead_domain), self._rollouts.nodes.values()
         if not (start.node_class.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
-                any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
+                any(self.has_run(node, run.name) for node in nodes) or lead.changes_nothing,
                 "I20",
                 f"{start.node} gets {run.name}, but no canary has run it",
             )
@@ -194,7 +196,7 @@ class Checks:
         nodes, name = self._rollouts.nodes, policy.name
         previous = old.assignments.revision(name, old.pinned_revision(name))
         node, edit = nodes[start.node], self._rollouts.edits[policy][revision.id]
-        last, step = (find_step(each.record, name) or Step() for each in (old, new))
+        last, step = (find_step(record.record, name) or Step() for record in (old, new))
         if step.revision == revision.id:
             edit.steps.add((node.name, step.id))
             edit.tags[node.name] = new.declaration.tags
@@ -223,8 +225,8 @@ class Checks:
             is_open = revision.has_passed_waves or start.wave < lead.released_waves
             tree = get_authority_table(new.facts)
             has_soaked_in_site = any(
-                each in nodes[canary].soaked and tree.is_within(nodes[canary].domain, lead_domain)
-                for canary, each in edit.steps
+                step_id in nodes[canary].soaked and tree.is_within(nodes[canary].domain, lead_domain)
+                for canary, step_id in edit.steps
             )
             is_return = previous is not None and previous.generation > revision.generation
             require(
@@ -238,7 +240,7 @@ class Checks:
             and node.reassigned_ms < edit.time_ms
             and (edit.last_rest_ms or not self._rollouts.may_have_lost_writes)
         ):
-            has_soaked = any(each in nodes[canary].soaked for canary, each in edit.steps)
+            has_soaked = any(step_id in nodes[canary].soaked for canary, step_id in edit.steps)
             require(has_soaked, "I20", f"{described}, but no canary has soaked")
 
     def _selects_connected_nodes(self, policy: Policy, edit: Edit) -> bool:
@@ -247,8 +249,9 @@ class Checks:
         state, sites = rollouts.replica().state, rollouts.budgets.sites
         declarations = (rollouts.declaration(state, e.domain, e) for e in rollouts.nodes.values())
         return any(
-            each.is_selected(policy, edit.spec) and find_lead(policy.owner, each.path, sites) == policy.owner
-            for each in declarations
+            declaration.is_selected(policy, edit.spec)
+            and find_lead(policy.owner, declaration.path, sites) == policy.owner
+            for declaration in declarations
         )
 
     def followed(self, proposal: Proposal, domain: str, node: Node, record: Assignment) -> None:
@@ -267,10 +270,10 @@ class Checks:
         rollouts = self._rollouts
         declaration = rollouts.declaration(proposal, domain, node)
         assignments = Assignments(proposal, domain)
-        known = (each for each in rollouts.edits if each.name in assignments.histories)
+        known = (edit for edit in rollouts.edits if edit.name in assignments.histories)
         stable = {p: revision.id for p in known if (revision := read_policy_history(proposal, *p, domain).stable)}
         pins = rollouts.pins(assignments.read_node(node.subject))
-        assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))
+        assigned, expected = (declaration.merge(rollouts.specs(revisions)) for revisions in (pins, stable))
         require(assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}")
 
     def node_moving(self, state: FederationState, node: Node) -> None:

@@ -30,7 +30,7 @@ class RolloutCounts:
         self._states, self._waves = dict[Node, str](), dict[Node, int]()
         root = rollouts.replica()
         snapshot = rollouts.leaders[root].snapshot()
-        paths = {each.declaration.path for each in twins if status.domain in each.declaration.path}
+        paths = {twin.declaration.path for twin in twins if status.domain in twin.declaration.path}
         for path in sorted(paths):
             rollout = read_rollout(root.state, self._run._replace(domain=path[-1]))
             assert rollout is not None
@@ -54,7 +54,7 @@ class RolloutCounts:
     def _check_counts(self) -> None:
         """I25: each selected node is counted exactly once, in its wave and its state."""
         status = self._status
-        has_canary = any(each.node_filter for each in status.strategy.waves[:1])
+        has_canary = any(wave.node_filter for wave in status.strategy.waves[:1])
         for node, declaration, *_ in self._twins:
             if self._target and declaration.is_selected(self._policy, self._target.spec):
                 self._require(node in self._states, "I25", f"{node.name} is missing")
@@ -103,7 +103,7 @@ class RolloutCounts:
         # A repaired node of a later wave is not the canary of a wave with a filter.
         lacks_canary = (
             status.released_waves == 1
-            and any(each.node_filter for each in status.strategy.waves[:1])
+            and any(wave.node_filter for wave in status.strategy.waves[:1])
             and not count_nodes(status.waves[:1], "succeeded")
         )
         if status.state in _UPDATING and not (lacks_slots or lacks_canary):
@@ -150,7 +150,7 @@ class RolloutCounts:
 
     def _holds(self, twin: Twin, revision: str) -> bool:
         edits, pinned = self._rollouts.edits[self._policy], twin.pins.get(self._policy)
-        specs = (edits[each].spec for each in (pinned, revision) if each)
+        specs = (edits[revision].spec for revision in (pinned, revision) if revision)
         return pinned == revision or not any(twin.declaration.is_selected(self._policy, e) for e in specs)
 
     def _require(self, condition: bool, invariant: str, problem: str) -> None:
@@ -161,5 +161,5 @@ class RolloutCounts:
 
 def describe(status: rollout_pb2.Rollout) -> str:
     """Summarizes a status for an error message."""
-    counts = {each: count for each in NODE_STATES if (count := count_nodes(status.waves, each))}
+    counts = {state: count for state in NODE_STATES if (count := count_nodes(status.waves, state))}
     return f"{status.name} {status.revision} is {enum_field_name(status, 'state')} ({status.reason}) with {counts}"

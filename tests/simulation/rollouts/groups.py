@@ -102,7 +102,7 @@ def _find_group(facts: StateView, domain: str, node: Node) -> str:
 def _is_available(facts: StateView, domain: str, node: Node) -> bool:
     link = LINK_STATE.read(facts, domain, node.subject) or connectivity_pb2.LinkState()
     report = ACTUAL_STATE.read(facts, domain, node.subject) or node_pb2.ActualState()
-    update_states = [update.state for each in report.components for update in each.updates[:1]]
+    update_states = [update.state for component in report.components for update in component.updates[:1]]
     steps = read_assignment(facts, domain, node.subject).steps
     return (
         link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE

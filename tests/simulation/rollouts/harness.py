@@ -232,7 +232,7 @@ class Rollouts:
         )
 
     def _count_commits(self) -> int:
-        return sum(len(each.log.commits) for each in self.fleet.controllers)
+        return sum(len(controller.log.commits) for controller in self.fleet.controllers)
 
     def _current_leaders(self) -> list[Leader]:
         return [self.leaders[e.leader] for e in self.fleet.controllers if e.leader in self.leaders]

@@ -169,7 +169,7 @@ class Leader:
         drives = self._engine.roles.manages_rollouts
         if self._live.has_stale_rows():
             self.snapshot()
-        elif own := [each.subject for each in nodes if each.moves or drives(each.domain)]:
+        elif own := [node.subject for node in nodes if node.moves or drives(node.domain)]:
             self._live.update_now(own)
 
     def _set_deadline(self, key: DomainRun | Node, deadline_ms: int | None) -> None:

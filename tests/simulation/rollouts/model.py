@@ -132,7 +132,7 @@ def find_wave(policy: str, waves: Sequence[rollout_pb2.RolloutWave], node: str, 
 
 def find_lead(owner: str, path: Sequence[str], sites: Collection[str]) -> str:
     """Returns the domain whose waves and budget apply in the last domain of `path`, in a rollout of `owner`."""
-    return next((each for each in reversed(path) if each == owner or each in sites), owner)
+    return next((domain for domain in reversed(path) if domain == owner or domain in sites), owner)
 
 
 def list_known_sites(facts: StateView) -> list[str]:
@@ -149,10 +149,12 @@ def format_window(start_ms: int) -> str:
 
 def is_restricted(facts: StateView, path: Sequence[str], subject: str, now_ms: int) -> bool:
     """Returns whether a freeze or a closed window applies to a node in the last domain of `path`."""
-    domains = [DOMAIN_SPEC.read(facts, each, f"domains/{each}") or domain_pb2.DomainSpec() for each in path]
+    domains = [DOMAIN_SPEC.read(facts, domain, f"domains/{domain}") or domain_pb2.DomainSpec() for domain in path]
     override = DESIRED_STATE.read(facts, path[-1], subject) or node_pb2.DesiredState()
     windows = [override.constraints, *(domain.constraints for domain in domains)]
-    start_minutes = (60 * int(window[:2]) + int(window[3:5]) for each in windows if (window := each.maintenance_window))
+    start_minutes = (
+        60 * int(window[:2]) + int(window[3:5]) for domain_spec in windows if (window := domain_spec.maintenance_window)
+    )
     return any((now_ms // MINUTE_MS - start) % DAY_MINUTES >= WINDOW_MINUTES for start in start_minutes) or any(
         now_ms < freeze.end_time.ToMilliseconds() for domain in domains for freeze in domain.freezes
     )
@@ -162,14 +164,17 @@ def values_of(version: str, configuration: Struct, updater: str) -> Values:
     """Converts a component's version, configuration and updater."""
     if updater == "removed":
         return {VERSION: REMOVED}
-    values = {key: int(each.number_value) for key, each in sorted(configuration.fields.items())}
+    values = {key: int(value.number_value) for key, value in sorted(configuration.fields.items())}
     return values | ({VERSION: int(float(version))} if version else {})
 
 
 def spec_of(source: policy_pb2.PolicySpec | node_pb2.DesiredState | None) -> Spec:
     """Returns the values that a policy or an override declares."""
     components = sorted(source.components.items()) if source else []
-    return {name: values_of(each.target_version, each.configuration, each.updater) for name, each in components}
+    return {
+        name: values_of(component.target_version, component.configuration, component.updater)
+        for name, component in components
+    }
 
 
 def component_spec(name: str, values: Values) -> node_pb2.ComponentSpec:

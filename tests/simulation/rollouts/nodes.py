@@ -92,7 +92,7 @@ class Node:
         #: The domain whose controller the agent connects to.
         self.domain = domain
         self.is_online = True
-        self.components = {each: Component() for each in (*COMPONENTS, APPLICATION)}
+        self.components = {name: Component() for name in (*COMPONENTS, APPLICATION)}
         self.update: Update | None = None
         #: Every target that a component was restarted with.
         self.restarts: list[tuple[str, Values]] = []
@@ -115,7 +115,7 @@ class Node:
     @property
     def is_down(self) -> bool:
         """Whether any component is down."""
-        return any(each.is_down for each in self.components.values())
+        return any(component.is_down for component in self.components.values())
 
     def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
         """Accepts the state to maintain."""
@@ -208,7 +208,7 @@ class Node:
         groups += [([name], "") for name in sorted(parts) if name not in terms.components]
         for names, step in groups:
             targets = {name: self.components[name].target(parts[name]) for name in names}
-            targets = {n: each for n, each in targets.items() if each != self.components[n].values}
+            targets = {n: target for n, target in targets.items() if target != self.components[n].values}
             if targets := {n: e for n, e in targets.items() if not self.components[n].has_failed(e, step)}:
                 soak_ms = terms.soak_time.ToMilliseconds()
                 self._start(Update(dict(parts), targets, step, soak_ms, self._is_unbudgeted(targets)))

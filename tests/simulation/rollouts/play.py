@@ -77,12 +77,12 @@ class RandomHistory:
         self._has_groups = Random(f"groups {self._world.seed}").random() < WITH_GROUPS
         # Most faults happen at the contested domains.
         with_nodes = [*fleet.contested, *self._world.chance.sample(fleet.controllers, 2)]
-        self._domains = [each.domain for each in with_nodes]
+        self._domains = [node.domain for node in with_nodes]
         self._good_values = (1, 2, 3, 4, IRREVERSIBLE_REASON, FIXED)
         self._values = self._good_values + self._pick(((), (FALLS_BACK,), (*BAD_VALUES, CRASHES)))
         others = (Policy(ROOT, "trial"), Policy(self._pick_owner(), "patch"), Policy(self._domains[0], "site"))
         self._policies = [Policy(ROOT, "base"), *self._world.chance.sample(others, self._pick((0, 1, 1, 2)))]
-        self._users.strategies.update({each.name: self._pick_strategy() for each in self._policies})
+        self._users.strategies.update({policy.name: self._pick_strategy() for policy in self._policies})
 
     def plan(self, last_ms: int) -> None:
         """Schedules what users do during the fleet's faults, until `last_ms`."""
@@ -180,7 +180,7 @@ class RandomHistory:
     def _roll_out_with_waiting_waves(self) -> None:
         """Rolls out in three waves, while some nodes are restricted, and others return late or not before the end."""
         world, rollouts, users, pick = self._world, self._rollouts, self._users, self._pick
-        zone = pick([each for each in self._domains if each != ROOT])
+        zone = pick([domain for domain in self._domains if domain != ROOT])
         nodes = [
             users.add_node(pick(self._domains), CANARY),
             users.add_node(pick(self._domains), PILOT),
@@ -356,7 +356,7 @@ class RandomHistory:
         """Declares other values in a weaker policy, so that any gap in a rename restarts the node."""
         assert spec is not None
         defaults = policy._replace(id="defaults")
-        values = {f"{name}.{key}": 0 for name, each in spec_of(spec).items() for key in each}
+        values = {f"{name}.{key}": 0 for name, values in spec_of(spec).items() for key in values}
         self._users.edit(defaults, values, tag=spec.tags[0], priority=-1, staged=False)
         self._users.control(defaults, "approve")
 

@@ -462,9 +462,9 @@ class Users:
 
         leaders = [
             leader
-            for each in self._fleet.controllers
-            if (leader := each.leader)
-            if (each.domain == at if at else leader.state.authority.is_master_of_record(each.name, domain))
+            for controller in self._fleet.controllers
+            if (leader := controller.leader)
+            if (controller.domain == at if at else leader.state.authority.is_master_of_record(controller.name, domain))
         ]
         if leaders:
             self._world.chance.choice(leaders).submit(decide, done)
@@ -477,7 +477,7 @@ def _apply(source: policy_pb2.PolicySpec | node_pb2.DesiredState, changes: Chang
         component, key = path.split(".")
         merged = {**spec_of(source).get(component, {}), key: value}
         source.components.pop(component, None)
-        if values := {name: each for name, each in merged.items() if each is not None}:
+        if values := {name: values for name, values in merged.items() if values is not None}:
             source.components[component].CopyFrom(component_spec(component, values))
 
 

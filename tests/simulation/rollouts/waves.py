@@ -171,7 +171,7 @@ class _RevisionView:
         if is_repair or self._rollout.skips_waves or node.name in self._borrowed:
             return
         own_wave = self._find_wave(node, assigned.declaration.tags)
-        peers = [each for each in self._rollouts.nodes.values() if self.find_path(each) == path]
+        peers = [node for node in self._rollouts.nodes.values() if self.find_path(node) == path]
         for peer in peers:
             other = self._read(peer, domain)
             if (wave := self._find_wave(peer, other.declaration.tags)) >= own_wave:

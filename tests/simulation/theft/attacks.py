@@ -42,11 +42,13 @@ class Thief:
         self._stolen_incarnation = self._host.incarnation
         self._count = 0
         controllers, subtree = self._fleet.controllers, self._fleet.history.theft.subtree
-        self._insiders = [each for each in controllers if each.domain in subtree]
-        self._outsiders = [each for each in controllers if each.domain not in subtree]
+        self._insiders = [controller for controller in controllers if controller.domain in subtree]
+        self._outsiders = [controller for controller in controllers if controller.domain not in subtree]
         #: The stolen controller's parent and children.
         self.neighbors = [
-            each for each in controllers if each.number == original.parent or each.parent == original.number
+            controller
+            for controller in controllers
+            if controller.number == original.parent or controller.parent == original.number
         ]
         self._attacks: list[Callable[[Proposal], None]] = [self._write_policy, self._cite_future]
         if self._outsiders:
@@ -73,9 +75,9 @@ class Thief:
         deliver(peer, alters_runs=self._world.happens(ALTERING))
 
     def _change_identity(self) -> None:
-        host, stolen, chance = self._host, self._stolen_incarnation, self._world.chance
-        host.key = chance.choice(host.signers)
-        host.incarnation = chance.choice(
+        host, stolen, rng = self._host, self._stolen_incarnation, self._world.chance
+        host.key = rng.choice(host.signers)
+        host.incarnation = rng.choice(
             [
                 stolen,
                 host.choose_incarnation(stolen),
@@ -100,15 +102,15 @@ class Thief:
 
     def _cite_future(self, proposal: Proposal) -> None:
         """Claims to supersede writes that a controller has yet to make, or that the thief has not seen."""
-        chance = self._world.chance
-        domain, cited = chance.choice(self._insiders).domain, chance.choice(self._fleet.controllers)
+        rng = self._world.chance
+        domain, cited = rng.choice(self._insiders).domain, rng.choice(self._fleet.controllers)
         origin = Origin(cited.name, cited.incarnation)
         received = proposal.state.received(StreamId(domain, origin, aspects.POLICY.lane))
-        dot = Dot(origin, received + chance.choice((3, FAR_AHEAD, FAR_AHEAD)))
+        dot = Dot(origin, received + rng.choice((3, FAR_AHEAD, FAR_AHEAD)))
         key = Key(domain, POLICY, aspects.POLICY)
         self._fleet.history.theft.claims.append((key, dot))
         seen = context_after(proposal.siblings(key))
-        self._write_policy(proposal, domain, context=join([(chance.choice((seen, ())), dot)]))
+        self._write_policy(proposal, domain, context=join([(rng.choice((seen, ())), dot)]))
 
     def _configure_moved_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.DESIRED_STATE)

@@ -93,7 +93,7 @@ class StolenHost(Controller):
 
     def _list_missing_runs(self, peer: Replica) -> list[tuple[StreamId, event_pb2.Run]]:
         commits = self.process.commits(0, len(self.log.commits))
-        runs = ((stream_from_message(run.stream), run) for each in commits for run in each.runs)
+        runs = ((stream_from_message(run.stream), run) for commit in commits for run in commit.runs)
         return [(at, run) for at, run in runs if run.seal.sequence > peer.state.received(at)]
 
     def _list_own_missing_runs(self, peer: Replica) -> list[event_pb2.Run]:

@@ -79,7 +79,9 @@ class _Story:
     def __init__(self, fleet: Fleet, victim: Controller) -> None:
         self._fleet, self._world, self._victim = fleet, fleet.world, victim
         self._record = fleet.history.theft
-        self._record.subtree = {each.domain for each in fleet.controllers if victim in self._list_path(each)}
+        self._record.subtree = {
+            controller.domain for controller in fleet.controllers if victim in self._list_path(controller)
+        }
         self._mix = Mix(fleet, draw_kinds(fleet.world) - EXCLUDED_KINDS)
         self._voids_since_theft = victim is fleet.root or fleet.world.happens(0.5)
         siblings = [c for c in fleet.controllers if c.parent == victim.parent and c is not victim]
@@ -121,8 +123,8 @@ class _Story:
         follow_attention_items(fleet, settle)
         self._check_writes_take_effect()
         # A plain revocation keeps the retirements that had reached its author, and a retired controller stops syncing.
-        for each in fleet.controllers if self._voids_since_theft else fleet.members:
-            leader_of(each).state.theft.check_at_rest()
+        for controller in fleet.controllers if self._voids_since_theft else fleet.members:
+            leader_of(controller).state.theft.check_at_rest()
         self._check_node_home()
         self._check_node_can_return()
         invariants.check(fleet)
@@ -134,9 +136,9 @@ class _Story:
 
     def _has_joined(self) -> bool:
         return all(
-            at.leader and each.domain in at.leader.state.authority.records
-            for each in self._fleet.controllers
-            for at in self._list_path(each)
+            at.leader and controller.domain in at.leader.state.authority.records
+            for controller in self._fleet.controllers
+            for at in self._list_path(controller)
         )
 
     def _plan_faults(self) -> None:
@@ -176,10 +178,10 @@ class _Story:
 
     def _disconnect_victim(self) -> None:
         """The thief has taken the host itself. Otherwise, it keeps running, and its streams fork."""
-        for each in self._fleet.controllers[1:]:
-            if self._victim.number in (each.number, each.parent):
-                self._fleet.network.block(each.number, (UP, DOWN))
-                self._fleet.network.cut(each.number, silently=False)
+        for controller in self._fleet.controllers[1:]:
+            if self._victim.number in (controller.number, controller.parent):
+                self._fleet.network.block(controller.number, (UP, DOWN))
+                self._fleet.network.cut(controller.number, silently=False)
 
     def _suffer(self, thief: Thief, most_attacks: int) -> None:
         for _ in range(self._world.between(most_attacks // 2, most_attacks)):
@@ -207,7 +209,7 @@ class _Story:
         masters: list[Replica] = []
 
         def find_master() -> bool:
-            leaders = filter(None, (each.leader for each in self._list_path(self._victim)[1:]))
+            leaders = filter(None, (controller.leader for controller in self._list_path(self._victim)[1:]))
             masters.extend(
                 at
                 for at in leaders
@@ -250,7 +252,7 @@ class _Story:
         if voids_since_theft:
             arrivals_ms = [c.time_ms for c in author.log.commits if THIEF.encode() in c.SerializeToString()]
             search = find_positions_before(state, name, domain, min([proposal.wall_ms, *arrivals_ms]))
-            replica = next(each for each in author.replicas if each.state is state)
+            replica = next(replica for replica in author.replicas if replica.state is state)
             revocation = build_revocation(state, name, domain, replica.search(search), reason)
             self._record.kept[reason] = set()
         else:
@@ -272,7 +274,7 @@ class _Story:
     def _replace(self) -> None:
         victim, key_id = self._victim, self._new_key.key_id
         parent = self._command(self._admit_replacement, lambda state: state.keys.has_key(victim.name, key_id))
-        [grant] = [each for each in parent.state.keys.grants() if each.key_id == key_id]
+        [grant] = [grant for grant in parent.state.keys.grants() if grant.key_id == key_id]
         victim.signers.append(self._new_key)
         empty_log = SimulatedLog(victim.name).copy()
         disk = Backup(empty_log, grant.first_incarnation, b"", len(victim.signers) - 1)
@@ -299,7 +301,7 @@ class _Story:
 
     def _check_node_home(self) -> None:
         """I41: the stolen controller's ancestors never believe that the moved node has returned."""
-        for leader in filter(None, (each.leader for each in self._list_path(self._victim)[1:])):
+        for leader in filter(None, (controller.leader for controller in self._list_path(self._victim)[1:])):
             if leader.state.siblings(Key(self._node_home, MOVED_NODE, aspects.PLACEMENT)):
                 home = find_node_placement(leader.state, MOVED_NODE)
                 if home is None or home.domain != self._node_home:
@@ -308,7 +310,7 @@ class _Story:
     def _check_node_can_return(self) -> None:
         """I42: the moved node can visit each domain of the subtree, whatever epoch the thief has left there."""
         fleet, home = self._fleet, self._node_home
-        domains = self._record.subtree & {each.domain for each in fleet.members}
+        domains = self._record.subtree & {member.domain for member in fleet.members}
         for domain in () if self._victim is fleet.root else sorted(domains, reverse=True):
             move = partial(move_node, subject=MOVED_NODE, old_domain=home, new_domain=domain, principal=PRINCIPAL)
             leader_of(fleet.root).submit(move, lambda _, e: self._world.trace(f"the move: {e!r}"))
@@ -322,13 +324,13 @@ class _Story:
     def _check_writes_take_effect(self) -> None:
         """I42. All writes are made during a partition, so that none of them supersedes another."""
         paths = {
-            Key(each.domain, POLICY, aspects.POLICY): self._list_path(each)
-            for each in self._fleet.members
-            if each.domain in self._record.subtree
+            Key(member.domain, POLICY, aspects.POLICY): self._list_path(member)
+            for member in self._fleet.members
+            if member.domain in self._record.subtree
         }
 
-        for each in self._fleet.controllers[1:]:
-            self._fleet.network.block(each.number, (UP, DOWN))
+        for controller in self._fleet.controllers[1:]:
+            self._fleet.network.block(controller.number, (UP, DOWN))
         for key, path in paths.items():
             for writer in path:
                 self._write_policy(writer, key.domain, writer.name)
@@ -336,7 +338,7 @@ class _Story:
         self._mix.faults.heal()
         follow_attention_items(self._fleet, partial(quiesce, self._world, self._fleet))
         for key, path in paths.items():
-            for each in path:
-                versions = sorted(w.body().version for w in leader_of(each).state.siblings(key))
+            for controller in path:
+                versions = sorted(w.body().version for w in leader_of(controller).state.siblings(key))
                 if versions != sorted(writer.name for writer in path):
-                    raise InvariantViolated("I42", f"{each.name} has the values {versions} of {key}")
+                    raise InvariantViolated("I42", f"{controller.name} has the values {versions} of {key}")

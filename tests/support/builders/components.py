@@ -40,4 +40,4 @@ def declared_app(spec: PolicySpec | DesiredState) -> ComponentSpec:
 
 def app_state(actual: ActualState) -> ComponentState:
     """Returns the reported component, or an empty one."""
-    return next((each for each in actual.components if each.name == APP), ComponentState())
+    return next((component for component in actual.components if component.name == APP), ComponentState())

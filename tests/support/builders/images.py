@@ -30,13 +30,13 @@ class Blobs(dict[str, bytes]):
         """Adds an image for one platform."""
         manifest_type, config_type, layer_type = types
         platform = {"os": "linux", "architecture": architecture}
-        rootfs = {"type": "layers", "diff_ids": [oci.compute_digest(each) for each in layers]}
+        rootfs = {"type": "layers", "diff_ids": [oci.compute_digest(layer) for layer in layers]}
         config = {**platform, "rootfs": rootfs, "config": {"Cmd": list(command)}}
         manifest = {
             "schemaVersion": 2,
             "mediaType": manifest_type,
             "config": self.add(config_type, config),
-            "layers": [self.add(layer_type, gzip.compress(each, 1, mtime=0)) for each in layers],
+            "layers": [self.add(layer_type, gzip.compress(layer, 1, mtime=0)) for layer in layers],
         }
         return {**self.add(manifest_type, manifest), "platform": platform}
 

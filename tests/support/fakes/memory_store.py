@@ -141,19 +141,22 @@ def state_contents(state: FederationState) -> dict[str, object]:
         "domains": {s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()},
         "streams": {
             stream: (
-                held.received,
-                held.chain_hash,
-                held.applied,
-                held.partial_run_timestamp,
-                held.waiting_reason,
-                held.quarantine_reason,
-                held.keys,
-                held.skipped,
-                [(run.seal.sequence, list(run.writes)) for run in held.waiting],
-                [*map(held.index.read_page, range(held.index.closed_page_count)), held.index.copy_tail()],
-                held.index.copy_bounds(0, held.index.closed_page_count),
+                stream_state.received,
+                stream_state.chain_hash,
+                stream_state.applied,
+                stream_state.partial_run_timestamp,
+                stream_state.waiting_reason,
+                stream_state.quarantine_reason,
+                stream_state.keys,
+                stream_state.skipped,
+                [(run.seal.sequence, list(run.writes)) for run in stream_state.waiting],
+                [
+                    *map(stream_state.index.read_page, range(stream_state.index.closed_page_count)),
+                    stream_state.index.copy_tail(),
+                ],
+                stream_state.index.copy_bounds(0, stream_state.index.closed_page_count),
             )
-            for stream, held in state.streams.items()
+            for stream, stream_state in state.streams.items()
         },
         "digests": {
             section: (state.digests.compute_position(state, section), state.digests.compute_sums(state, section))

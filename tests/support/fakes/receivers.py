@@ -120,7 +120,7 @@ class SyslogReceiver(_Receiver):
     def entries(self) -> list[Any]:
         """Returns the JSON documents in the messages, in the order of arrival."""
         with self._lock:
-            return [json.loads(each.split(" ", 7)[7]) for each in self.messages]
+            return [json.loads(message.split(" ", 7)[7]) for message in self.messages]
 
     def _new_server(self) -> socketserver.BaseServer:
         receiver = self

@@ -66,7 +66,7 @@ class Provider:
     ) -> str:
         """Returns the token of a user. `claims` replace the defaults; `without` leaves one out."""
         now = at or datetime.now(UTC)
-        said = {
+        all_claims = {
             "iss": ISSUER,
             "aud": AUDIENCE,
             "sub": name,
@@ -74,7 +74,7 @@ class Provider:
             "exp": int((now + lifetime).timestamp()),
             "groups": ["noc"],
         } | claims
-        said.pop(without, None)
+        all_claims.pop(without, None)
         key, algorithm = self.keys[key_id]
         headers = {"kid": key_id, **(header or {})}
-        return jwt.encode(said, key, algorithm, headers=headers)
+        return jwt.encode(all_claims, key, algorithm, headers=headers)

@@ -65,8 +65,8 @@ class Registry:
         with self._client(repository) as client:
             index = client.get(f"manifests/{digest.replace(':', '-')}").json()
         entries = index.get("manifests", ())
-        manifests = [json.loads(self.file_of(each["digest"]).read_bytes()) for each in entries]
-        return [self.file_of(each["layers"][0]["digest"]).read_bytes() for each in manifests]
+        manifests = [json.loads(self.file_of(entry["digest"]).read_bytes()) for entry in entries]
+        return [self.file_of(manifest["layers"][0]["digest"]).read_bytes() for manifest in manifests]
 
     def _client(self, repository: str) -> httpx.Client:
         url = f"http://{self.address}/v2/{repository}/"
@@ -113,7 +113,7 @@ class Cosign:
         if major == 2:
             return self.run(2, "download", "signature", reference).encode().splitlines()
         digest = reference.partition("@")[2]
-        return [each for each in registry.bundles(reference) if is_cosign_signature(each, digest)]
+        return [bundle for bundle in registry.bundles(reference) if is_cosign_signature(bundle, digest)]
 
     @staticmethod
     def _offline(major: int) -> list[str]:
@@ -139,18 +139,21 @@ def sign_images(registry: Registry, cosign: Cosign, syft: Path, directory: Path)
     images = {}
     for major, (form, kind) in formats.items():
         blobs, version = Blobs(), layer({"version": b"%d.0" % major})
-        manifests = {each: blobs.manifest(each, layer(_system_files(each)), version) for each in ARCHITECTURES}
+        manifests = {
+            architecture: blobs.manifest(architecture, layer(_system_files(architecture)), version)
+            for architecture in ARCHITECTURES
+        }
         digest, name = blobs.index(*manifests.values()), f"signed/gateway:{major}.0"
         reference = registry.push(blobs, digest, name)
         cosign.sign(reference, major)
-        sboms = {each: directory / f"{each}.{form}" for each in ARCHITECTURES}
-        for each, manifest in manifests.items():
+        sboms = {architecture: directory / f"{architecture}.{form}" for architecture in ARCHITECTURES}
+        for architecture, manifest in manifests.items():
             subject = reference.replace(digest, manifest["digest"])
-            if not sboms[each].exists():  # Both versions have the same packages.
-                outputs = [f"--output={form}={each}.{form}" for form, _ in formats.values()]
+            if not sboms[architecture].exists():  # Both versions have the same packages.
+                outputs = [f"--output={form}={architecture}.{form}" for form, _ in formats.values()]
                 only = "--override-default-catalogers=dpkg-db-cataloger"
                 run(syft, "scan", only, *outputs, f"registry:{subject}", home=directory)
-            cosign.attest(subject, major, kind, sboms[each])
+            cosign.attest(subject, major, kind, sboms[architecture])
         signatures = cosign.signatures(registry, reference, major)
         images[major] = SignedImage(blobs, digest, f"{registry.address}/{name}", signatures, sboms)
     return images

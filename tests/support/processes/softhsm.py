@@ -81,8 +81,8 @@ def halted_module(parent: int) -> Iterator[int]:
 
 
 def _modules_of(parent: int) -> Iterator[int]:
-    for each in Path("/proc").glob("[0-9]*"):
+    for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            is_child = f"PPid:\t{parent}\n".encode() in (each / "status").read_bytes()
-            if is_child and b"pkcs11.worker" in (each / "cmdline").read_bytes():
-                yield int(each.name)
+            is_child = f"PPid:\t{parent}\n".encode() in (path / "status").read_bytes()
+            if is_child and b"pkcs11.worker" in (path / "cmdline").read_bytes():
+                yield int(path.name)

@@ -20,6 +20,6 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 async def pki(*arguments: str) -> CliResult:
-    ran = await ctl("pki", *arguments)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    return ran
+    result = await ctl("pki", *arguments)
+    assert result.exit_code == ExitCode.OK, result.err
+    return result

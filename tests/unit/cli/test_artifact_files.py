@@ -47,12 +47,12 @@ def test_expected_measurements_match_agent_measurements(tmp_path: Path) -> None:
     digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
     assert extend_register([digest]) == measure_files([file.name]).value
     program = f"sha256:{measure_agent_code(root).value.hex()}"
-    found = [(each.register, each.value) for each in expected.registers]
+    found = [(register.register, register.value) for register in expected.registers]
     assert found == [("agent.program", program), ("kernel", value)]
 
 
 @pytest.mark.parametrize(
-    ("files", "has_agent", "registers", "told"),
+    ("files", "has_agent", "registers", "expected_text"),
     [
         (["/gateway"], False, [], "'/gateway': expected PATH=FILE"),
         (["gateway=x"], False, [], "'gateway=x': expected PATH=FILE"),
@@ -62,7 +62,7 @@ def test_expected_measurements_match_agent_measurements(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_expected_measurements_are_rejected(
-    tmp_path: Path, files: list[str], has_agent: bool, registers: list[str], told: str
+    tmp_path: Path, files: list[str], has_agent: bool, registers: list[str], expected_text: str
 ) -> None:
-    with pytest.raises(BadInput, match=told):
+    with pytest.raises(BadInput, match=expected_text):
         compute_expected_measurements(files, tmp_path if has_agent else None, registers)

@@ -43,16 +43,16 @@ async def test_items_are_listed_with_cause_age_and_next_step(serve: Serve, contr
     reply = attention_pb2.ListAttentionItemsResponse(items=[item()], complete=True)
     controller.on(attention_pb2.ListAttentionItemsRequest, reply)
     address = await serve(controller)
-    ran = await ctl("get", "attention", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    line = ran.out.splitlines()[1]
+    result = await ctl("get", "attention", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
+    line = result.out.splitlines()[1]
     assert line.split()[:9] == [
         "62.5", "HIGH", "node-drift", "a1", "nodes/n1", "1", "2h", "OPEN", ID,
     ]  # fmt: skip
     assert line.endswith("souverixctl get drift n1")
     assert "drift score 5" in line
-    (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
-    assert (asked.domain, asked.include_subtree, asked.page_size) == ("", True, 20)
+    (request,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
+    assert (request.domain, request.include_subtree, request.page_size) == ("", True, 20)
 
 
 async def test_options_are_sent_and_structured_output_contains_the_response(
@@ -60,32 +60,32 @@ async def test_options_are_sent_and_structured_output_contains_the_response(
 ) -> None:
     controller.on(attention_pb2.ListAttentionItemsRequest, attention_pb2.ListAttentionItemsResponse(items=[item()]))
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "get", "attention", "--domain", "region-a", "--subtree", "--kind", "node-drift", "--kind", "conflict-open",
         "--state", "snoozed", "--min-score", "5", "-o", "json", "--server", address,
     )  # fmt: skip
-    assert json.loads(ran.out)["items"][0]["nextStep"] == "souverixctl get drift n1"
-    (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
-    assert (asked.domain, asked.include_subtree, asked.min_score) == ("region-a", True, 5)
-    assert list(asked.kinds) == [attention_pb2.ATTENTION_KIND_NODE_DRIFT, attention_pb2.ATTENTION_KIND_CONFLICT_OPEN]
-    assert list(asked.states) == [attention_pb2.ATTENTION_STATE_SNOOZED]
+    assert json.loads(result.out)["items"][0]["nextStep"] == "souverixctl get drift n1"
+    (request,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
+    assert (request.domain, request.include_subtree, request.min_score) == ("region-a", True, 5)
+    assert list(request.kinds) == [attention_pb2.ATTENTION_KIND_NODE_DRIFT, attention_pb2.ATTENTION_KIND_CONFLICT_OPEN]
+    assert list(request.states) == [attention_pb2.ATTENTION_STATE_SNOOZED]
 
 
 async def test_acknowledgements_and_staleness_are_shown(serve: Serve, controller: ScriptedController) -> None:
     marked = item(mark_principal="user:alice", unreachable_since_time=Timestamp(seconds=1))
     marked.state = attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     controller.on(attention_pb2.ListAttentionItemsRequest, attention_pb2.ListAttentionItemsResponse(items=[marked]))
-    ran = await ctl("get", "attention", "--server", await serve(controller))
-    assert "ACKNOWLEDGED by user:alice (may be stale)" in ran.out
-    assert "has not finished evaluating the fleet" in ran.err
+    result = await ctl("get", "attention", "--server", await serve(controller))
+    assert "ACKNOWLEDGED by user:alice (may be stale)" in result.out
+    assert "has not finished evaluating the fleet" in result.err
 
 
 async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedController) -> None:
     shown = item(score_parts=attention_pb2.ScoreParts(kind=10, severity=5, age=1.25))
     controller.on(attention_pb2.GetAttentionItemRequest, attention_pb2.GetAttentionItemResponse(item=shown))
-    ran = await ctl("describe", "attention", ID, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert "1.25" in ran.out
+    result = await ctl("describe", "attention", ID, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
+    assert "1.25" in result.out
     assert controller.requests(attention_pb2.GetAttentionItemRequest)[0].name == f"attention/{ID}"
 
 
@@ -99,8 +99,8 @@ async def test_watch_shows_items_as_they_start_and_end(serve: Serve, controller:
             ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl("get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller))
-    lines = ran.out.splitlines()
+    result = await ctl("get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller))
+    lines = result.out.splitlines()
     assert "souverixctl get drift n1" in lines[1]
     assert [word for word in lines[2].split() if word != "-"] == ["removed", ID]
     assert controller.requests(attention_pb2.WatchAttentionItemsRequest)[0].domain == "a1"
@@ -115,16 +115,16 @@ async def test_mark_requests_are_sent(serve: Serve, controller: ScriptedControll
         attention_pb2.MarkAttentionItemResponse(item=item(), receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "set", "attention", ID, "--state", "acknowledged", "--reason", "on it", "--etag", "e1", "--server", address
     )
-    assert ran.out.startswith("node-drift of nodes/n1 acknowledged")
-    ran = await ctl(
+    assert result.out.startswith("node-drift of nodes/n1 acknowledged")
+    result = await ctl(
         "set", "attention", ID, "--state", "snoozed", "--duration", "2h", "--reason", "later", "--server", address
     )
-    assert "snoozed until 2027-01-15T08:00:00Z" in ran.out
-    ran = await ctl("set", "attention", f"attention/{ID}", "--state", "open", "--server", address)
-    assert "reopened" in ran.out
+    assert "snoozed until 2027-01-15T08:00:00Z" in result.out
+    result = await ctl("set", "attention", f"attention/{ID}", "--state", "open", "--server", address)
+    assert "reopened" in result.out
     acknowledge, snooze, reopen = controller.requests(attention_pb2.MarkAttentionItemRequest)
     assert (acknowledge.name, acknowledge.reason) == (f"attention/{ID}", "on it")
     assert acknowledge.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
@@ -146,5 +146,5 @@ async def test_mark_requests_are_sent(serve: Serve, controller: ScriptedControll
     ],
 )
 async def test_invalid_arguments_are_rejected_before_sending(arguments: tuple[str, ...]) -> None:
-    ran = await ctl(*arguments, "--server", "127.0.0.1:1")
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl(*arguments, "--server", "127.0.0.1:1")
+    assert result.exit_code == ExitCode.USAGE

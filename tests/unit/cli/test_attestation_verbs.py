@@ -34,10 +34,16 @@ def attestation_response(
 
 async def test_failed_node_is_shown_with_its_measurements(serve: Serve, controller: ScriptedController) -> None:
     controller.on(attestation_pb2.GetAttestationRequest, attestation_response(supply_chain_pb2.INTEGRITY_STATE_FAILED))
-    ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
-    for told in ("FAILED", "agent.program", "BASELINE_MISMATCH", "souverix/node/link/link.py", "never verified"):
-        assert told in ran.out
+    result = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    for expected_text in (
+        "FAILED",
+        "agent.program",
+        "BASELINE_MISMATCH",
+        "souverix/node/link/link.py",
+        "never verified",
+    ):
+        assert expected_text in result.out
 
 
 async def test_updates_are_shown_with_their_changes(serve: Serve, controller: ScriptedController) -> None:
@@ -46,9 +52,9 @@ async def test_updates_are_shown_with_their_changes(serve: Serve, controller: Sc
     update.measurements.files.add(name="/opt/gateway", digest=DIGEST)
     update.measurements.registers.add(register="configuration", value=DIGEST)
     controller.on(attestation_pb2.GetAttestationRequest, reply)
-    ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
-    for told in ("2.0", "domains/z/artifacts/a", "/opt/gateway, configuration"):
-        assert told in ran.out
+    result = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
+    for expected_text in ("2.0", "domains/z/artifacts/a", "/opt/gateway, configuration"):
+        assert expected_text in result.out
 
 
 @pytest.mark.parametrize(
@@ -66,10 +72,10 @@ async def test_attestation_request_waits_for_the_matching_verdict(
     reply.trigger_time.seconds = DEMANDED_S
     controller.on(attestation_pb2.AttestNodeRequest, reply)
     controller.on(attestation_pb2.GetAttestationRequest, attestation_response(state, demand_s))
-    ran = await ctl(
+    result = await ctl(
         "create", "attestation", "n1", "--wait", "--wait-timeout", "10ms", "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == code
+    assert result.exit_code == code
 
 
 async def test_the_last_measurements_are_accepted_by_their_digest(serve: Serve, controller: ScriptedController) -> None:
@@ -78,8 +84,8 @@ async def test_the_last_measurements_are_accepted_by_their_digest(serve: Serve, 
         attestation_pb2.AcceptMeasurementsRequest, attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT)
     )
     server = await serve(controller)
-    ran = await ctl("set", "baseline", "n1", "--reason", "new release", "--server", server)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("set", "baseline", "n1", "--reason", "new release", "--server", server)
+    assert result.exit_code == ExitCode.OK
     (request,) = controller.requests(attestation_pb2.AcceptMeasurementsRequest)
     assert (request.measurements_digest, request.reason) == (DIGEST, "new release")
 
@@ -88,12 +94,12 @@ async def test_policy_is_built_from_options(serve: Serve, controller: ScriptedCo
     controller.on(
         attestation_pb2.UpdateAttestationPolicyRequest, attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT)
     )
-    ran = await ctl(
+    result = await ctl(
         "set", "attestation-policy", "z", "--pin", "agent.program", "--allow", f"kernel={DIGEST}",
         "--allow", "kernel=sha256:cd", "--interval", "15m", "--max-age", "1h", "--on-failure", "quarantine",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
+    assert result.exit_code == ExitCode.OK
     (request,) = controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
     spec = request.policy.spec
     assert list(spec.pinned_registers) == ["agent.program"]
@@ -107,21 +113,21 @@ async def test_ambiguous_policy_is_rejected_before_sending(
     serve: Serve, controller: ScriptedController, given: tuple[str, ...]
 ) -> None:
     server = await serve(controller)
-    ran = await ctl("set", "attestation-policy", "z", *given, "--server", server)
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("set", "attestation-policy", "z", *given, "--server", server)
+    assert result.exit_code == ExitCode.USAGE
     assert not controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
 
 
 @pytest.mark.parametrize("given", [("--pin", "agent"), ("--allow", f"agent={DIGEST}")])
 async def test_unknown_register_is_rejected_with_the_valid_choices(given: tuple[str, ...]) -> None:
-    ran = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
-    assert ran.exit_code == ExitCode.USAGE
-    assert "register 'agent'" in ran.err
-    assert "use one of: agent.program, agent.runtime, boot.id," in ran.err
+    result = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
+    assert result.exit_code == ExitCode.USAGE
+    assert "register 'agent'" in result.err
+    assert "use one of: agent.program, agent.runtime, boot.id," in result.err
 
 
 def test_register_names_match_the_agent(tmp_path: Path) -> None:
-    of_the_host = {each.name for each in LinuxHost(tmp_path).registers()}
+    of_the_host = {register.name for register in LinuxHost(tmp_path).registers()}
     assert of_the_host | {"configuration", "files", "packages"} == set(REGISTERS)
 
 
@@ -130,19 +136,19 @@ async def test_history_shows_one_row_per_state(serve: Serve, controller: Scripte
     for state in ("FAILED", "VERIFIED"):
         reply.events.add(kind="EVENT_KIND_ATTESTATION", state=state)
     controller.on(node_pb2.ListEventsRequest, reply)
-    ran = await ctl("get", "history", "n1", "--type", "attestation", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
-    assert ran.out.index("VERIFIED") < ran.out.index("FAILED")
+    result = await ctl("get", "history", "n1", "--type", "attestation", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    assert result.out.index("VERIFIED") < result.out.index("FAILED")
 
 
 async def test_release_from_quarantine_can_override_attestation(serve: Serve, controller: ScriptedController) -> None:
     reply = node_pb2.TransitionNodeResponse(receipt=RECEIPT)
     reply.node.lifecycle.phase = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
     controller.on(node_pb2.TransitionNodeRequest, reply)
-    ran = await ctl(
+    result = await ctl(
         "set", "lifecycle", "n1", "release-from-quarantine", "--override-attestation", "--reason", "known good",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
+    assert result.exit_code == ExitCode.OK
     (request,) = controller.requests(node_pb2.TransitionNodeRequest)
     assert request.override_attestation

@@ -41,12 +41,12 @@ def revokes(controller: ScriptedController) -> ScriptedController:
 
 
 async def test_identity_is_revoked_and_the_time_is_printed(serve: Serve, revokes: ScriptedController) -> None:
-    ran = await ctl(
+    result = await ctl(
         "pki", "revoke", "node:edge-7", "--domain", "zone", *WHY, "--issued-before", "2026-03-01T10:00:00Z",
         "--etag", "e0", "--server", await serve(revokes),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
-    assert "revoked in zone: node:edge-7 issued before 2026-03-01T10:00:00Z" in ran.out
+    assert result.exit_code == ExitCode.OK
+    assert "revoked in zone: node:edge-7 issued before 2026-03-01T10:00:00Z" in result.out
     (request,) = revokes.requests(revocation_pb2.RevokeCertificateRequest)
     assert request.identity == identity("node:edge-7")
     assert (request.domain, request.reason, request.etag) == ("zone", "lost", "e0")
@@ -61,8 +61,8 @@ async def test_domain_is_derived_from_the_certificate(
     (tmp_path / "bob.der").write_bytes(der)
     address = await serve(revokes)
     for path in (tmp_path / "bob", files.certificate, tmp_path / "bob.der"):
-        ran = await ctl("pki", "revoke", "--certificate", str(path), *WHY, "--server", address)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await ctl("pki", "revoke", "--certificate", str(path), *WHY, "--server", address)
+        assert result.exit_code == ExitCode.OK, result.err
         request = revokes.requests(revocation_pb2.RevokeCertificateRequest)[-1]
         assert (request.certificate, request.domain) == (der, "region-a")
 
@@ -74,8 +74,8 @@ async def test_revoking_a_ca_lets_the_controller_determine_the_parent_domain(
     write_ca(tmp_path, authority.certificates, None)
     path = str(tmp_path / CA_FILE)
     address = await serve(revokes)
-    ran = await ctl("pki", "revoke", "--certificate", path, *WHY, "--server", address)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("pki", "revoke", "--certificate", path, *WHY, "--server", address)
+    assert result.exit_code == ExitCode.OK
     (request,) = revokes.requests(revocation_pb2.RevokeCertificateRequest)
     assert request.domain == ""
 
@@ -94,7 +94,7 @@ async def test_certificate_is_selected_by_fingerprint_or_serial_number(
 
 
 @pytest.mark.parametrize(
-    ("revoked", "principal", "said"),
+    ("revoked", "principal", "expected_text"),
     [
         ({"fingerprint": "ab" * 32}, "node:edge-7", "pki revoke node:edge-7 --domain zone"),
         ({"fingerprint": "ab" * 32}, "", "pki revoke KIND:NAME --domain zone"),
@@ -104,19 +104,19 @@ async def test_certificate_is_selected_by_fingerprint_or_serial_number(
     ],
 )
 async def test_warning_is_printed_if_renewed_certificates_may_remain_valid(
-    serve: Serve, controller: ScriptedController, revoked: dict[str, object], principal: str, said: str
+    serve: Serve, controller: ScriptedController, revoked: dict[str, object], principal: str, expected_text: str
 ) -> None:
     reply = revocation_pb2.RevokeCertificateResponse(
         revocation=revocation(**revoked), receipt=receipt_pb2.WriteReceipt(domain="zone")
     )
     reply.revocation.spec.principal = principal
     controller.on(revocation_pb2.RevokeCertificateRequest, reply)
-    ran = await ctl(
+    result = await ctl(
         "pki", "revoke", "--fingerprint", "ab" * 32, *WHY, "--server", await serve(controller)
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
-    assert said in ran.err
-    assert bool(said) == ("renewals of this certificate" in ran.err)
+    assert result.exit_code == ExitCode.OK
+    assert expected_text in result.err
+    assert bool(expected_text) == ("renewals of this certificate" in result.err)
 
 
 @pytest.mark.parametrize(
@@ -132,8 +132,8 @@ async def test_warning_is_printed_if_renewed_certificates_may_remain_valid(
 async def test_invalid_arguments_are_rejected_before_sending(
     serve: Serve, revokes: ScriptedController, given: tuple[str, ...]
 ) -> None:
-    ran = await ctl("pki", "revoke", *given, *WHY, "--server", await serve(revokes))
-    assert ran.exit_code not in (ExitCode.OK, 1)
+    result = await ctl("pki", "revoke", *given, *WHY, "--server", await serve(revokes))
+    assert result.exit_code not in (ExitCode.OK, 1)
     assert not revokes.requests(revocation_pb2.RevokeCertificateRequest)
 
 
@@ -145,13 +145,13 @@ async def test_revocations_are_listed_by_target(serve: Serve, controller: Script
     ]
     listed[1].spec.expire_time.FromJsonString("2026-04-01T00:00:00Z")
     controller.on(revocation_pb2.ListRevocationsRequest, revocation_pb2.ListRevocationsResponse(revocations=listed))
-    ran = await ctl(
+    result = await ctl(
         "get", "revocations", "--domain", "zone", "--subtree", "--subject", "node:edge-7", "--expired",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
+    assert result.exit_code == ExitCode.OK
     for words in ("node:edge-7 issued before", "sha256 abab", "serial 1f", "2026-04-01T00:00:00Z"):
-        assert words in ran.out
+        assert words in result.out
     (request,) = controller.requests(revocation_pb2.ListRevocationsRequest)
     assert (request.domain, request.include_subtree) == ("zone", True)
     assert (request.principal, request.show_expired) == ("node:edge-7", True)

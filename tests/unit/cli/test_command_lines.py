@@ -54,13 +54,13 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call) and OTHER_PROGRAMS & {
-            each.id for each in ast.walk(node) if isinstance(each, ast.Name)
+            child.id for child in ast.walk(node) if isinstance(child, ast.Name)
         }:
             continue
         if isinstance(node, ast.Call | ast.Tuple):
             items = node.args if isinstance(node, ast.Call) else node.elts
             words = [
-                each.value if isinstance(each, ast.Constant) and isinstance(each.value, str) else ANY for each in items
+                item.value if isinstance(item, ast.Constant) and isinstance(item.value, str) else ANY for item in items
             ]
             while words[:1] == [ANY]:
                 del words[0]
@@ -81,4 +81,4 @@ def test_arguments_in_slow_tests_are_valid() -> None:
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100
-    assert not [each for each in found if find_unknown_word(program, each[2]) not in (None, "--no-such-option")]
+    assert not [entry for entry in found if find_unknown_word(program, entry[2]) not in (None, "--no-such-option")]

@@ -36,7 +36,7 @@ def step(number: int, state: str) -> command_pb2.WatchDeliveriesResponse:
 
 def script_end(controller: ScriptedController, *states: str, done: bool = True) -> None:
     """Has the controller show a command whose deliveries are in these states."""
-    counts = {each.lower(): states.count(each) for each in states}
+    counts = {state.lower(): states.count(state) for state in states}
     command = build_command(len(states), done=done, **counts)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=command))
     deliveries = [delivery(number, state) for number, state in enumerate(states, 1)]
@@ -85,8 +85,8 @@ async def test_invalid_commands_are_not_sent(
     serve: Serve, controller: ScriptedController, arguments: tuple[str, ...]
 ) -> None:
     script_issue(controller)
-    ran = await ctl("command", *arguments, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("command", *arguments, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.USAGE
     assert controller.calls == []
 
 
@@ -98,13 +98,13 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     )
     reply = command_pb2.IssueCommandResponse(command=build_command(240), forecasts=[forecast])
     controller.on(command_pb2.IssueCommandRequest, reply)
-    ran = await ctl(
+    result = await ctl(
         "command", "ping", "--filter", "version < 2.0", "--dry-run", "--wait",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.splitlines()[-1].split() == ["a1", "228", "2", "9", "1", "0"]
-    assert "would be sent to 240 nodes; nothing was sent" in ran.err
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.splitlines()[-1].split() == ["a1", "228", "2", "9", "1", "0"]
+    assert "would be sent to 240 nodes; nothing was sent" in result.err
     (sent,) = controller.requests(command_pb2.IssueCommandRequest)
     assert (sent.targets.filter, sent.validate_only) == ("version < 2.0", True)
 
@@ -126,10 +126,10 @@ async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
         monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
         monkeypatch.setattr(sys, "stdin", terminal)
         before = len(controller.requests(command_pb2.IssueCommandRequest))
-        ran = await ctl("command", "restart", "--domain", "a", *options, "--server", address)
-        assert ran.exit_code == code, ran.err
+        result = await ctl("command", "restart", "--domain", "a", *options, "--server", address)
+        assert result.exit_code == code, result.err
         sent = controller.requests(command_pb2.IssueCommandRequest)[before:]
-        assert [each.validate_only for each in sent] == dry_runs
+        assert [request.validate_only for request in sent] == dry_runs
 
 
 async def test_bulk_command_lists_only_failed_nodes(serve: Serve, controller: ScriptedController) -> None:
@@ -141,13 +141,13 @@ async def test_bulk_command_lists_only_failed_nodes(serve: Serve, controller: Sc
     script_end(controller, *states)
     failed = command_pb2.Delivery(node="n11", state="DELIVERY_STATE_FAILED", error_message="no disk")
     controller.on(command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=[failed]))
-    ran = await ctl("command", "ping", "--domain", "a", "--wait", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
-    assert "11 SUCCEEDED, 1 FAILED" in ran.out
-    assert "no disk" in ran.out.splitlines()[-1]
-    (asked,) = controller.requests(command_pb2.ListDeliveriesRequest)
-    assert command_pb2.DELIVERY_STATE_SUCCEEDED not in asked.states
-    assert command_pb2.DELIVERY_STATE_FAILED in asked.states
+    result = await ctl("command", "ping", "--domain", "a", "--wait", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
+    assert "11 SUCCEEDED, 1 FAILED" in result.out
+    assert "no disk" in result.out.splitlines()[-1]
+    (request,) = controller.requests(command_pb2.ListDeliveriesRequest)
+    assert command_pb2.DELIVERY_STATE_SUCCEEDED not in request.states
+    assert command_pb2.DELIVERY_STATE_FAILED in request.states
 
 
 async def test_wait_shows_each_result(serve: Serve, controller: ScriptedController) -> None:
@@ -155,9 +155,9 @@ async def test_wait_shows_each_result(serve: Serve, controller: ScriptedControll
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    ran = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert [line.split()[:2] for line in ran.out.splitlines()[-2:]] == [["n1", "SUCCEEDED"], ["n2", "SUCCEEDED"]]
+    result = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
+    assert [line.split()[:2] for line in result.out.splitlines()[-2:]] == [["n1", "SUCCEEDED"], ["n2", "SUCCEEDED"]]
 
 
 async def test_wait_resumes_after_a_broken_stream(serve: Serve, controller: ScriptedController) -> None:
@@ -168,43 +168,43 @@ async def test_wait_resumes_after_a_broken_stream(serve: Serve, controller: Scri
         [step(2, "SUCCEEDED")],
     )
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    ran = await ctl("command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert json.loads(ran.out)["command"]["done"] is True
-    assert len(json.loads(ran.out)["deliveries"]) == 2
+    result = await ctl("command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
+    assert json.loads(result.out)["command"]["done"] is True
+    assert len(json.loads(result.out)["deliveries"]) == 2
     assert len(controller.requests(command_pb2.IssueCommandRequest)) == 1
     watches = controller.requests(command_pb2.WatchDeliveriesRequest)
-    assert [each.resume_token for each in watches] == ["", "t1"]
+    assert [watch.resume_token for watch in watches] == ["", "t1"]
 
 
 async def test_unsuccessful_target_causes_a_nonzero_exit(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "SUCCEEDED"), step(2, "EXPIRED")])
     script_end(controller, "SUCCEEDED", "EXPIRED")
-    ran = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
-    assert "EXPIRED" in ran.out
+    result = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
+    assert "EXPIRED" in result.out
 
 
 async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), NoReply()])
     script_end(controller, "DISPATCHED", "PENDING", done=False)
-    ran = await ctl(
+    result = await ctl(
         "command", "ping", "n1", "n2", "--wait", "--wait-timeout", "300ms",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.TIMEOUT
-    assert "DISPATCHED" in ran.out
-    assert "get command c1 -w" in ran.err
+    assert result.exit_code == ExitCode.TIMEOUT
+    assert "DISPATCHED" in result.out
+    assert "get command c1 -w" in result.err
 
 
 async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
     reply = command_pb2.CancelCommandResponse(command=build_command(cancelled=1, dispatched=1), receipt=RECEIPT)
     controller.on(command_pb2.CancelCommandRequest, reply)
-    ran = await ctl("command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
-    assert "1 DISPATCHED, 1 CANCELLED" in ran.out
+    result = await ctl("command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    assert "1 DISPATCHED, 1 CANCELLED" in result.out
     (sent,) = controller.requests(command_pb2.CancelCommandRequest)
     assert (sent.name, sent.reason) == ("commands/c1", "oops")
 
@@ -224,8 +224,8 @@ async def test_cancelled_command_shows_reason_user_and_time(serve: Serve, contro
     assert "cancel reason: wrong zone" in long.out
     assert "cancel principal: user:bob" in long.out
     program = await ctl("get", "command", "c1", "-o", "json", "--server", address)
-    told = json.loads(program.out)["command"]
-    assert (told["cancelReason"], told["cancelTime"]) == ("wrong zone", "2026-02-27T03:45:00Z")
+    command = json.loads(program.out)["command"]
+    assert (command["cancelReason"], command["cancelTime"]) == ("wrong zone", "2026-02-27T03:45:00Z")
     people = await ctl("get", "command", "c1", "-o", "yaml", "--server", address)
     assert "cancelPrincipal: user:bob" in people.out
 
@@ -241,9 +241,9 @@ async def test_watch_exits_when_the_command_finishes(serve: Serve, controller: S
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    ran = await ctl("get", "command", "c1", "-w", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
-    assert [line.split()[1:3] for line in ran.out.splitlines()[1:]] == [
+    result = await ctl("get", "command", "c1", "-w", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    assert [line.split()[1:3] for line in result.out.splitlines()[1:]] == [
         ["n1", "PENDING"],
         ["n2", "SUCCEEDED"],
         ["n1", "SUCCEEDED"],
@@ -257,9 +257,9 @@ async def test_watch_restarts_if_it_expires_during_its_initial_state(
     first_node = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
     controller.on(node_pb2.WatchNodesRequest, [first_node, expired], NOT_FOUND)
 
-    ran = await ctl("get", "nodes", "-w", "--server", await serve(controller))
+    result = await ctl("get", "nodes", "-w", "--server", await serve(controller))
 
-    assert "the watch is restarting" in ran.err
+    assert "the watch is restarting" in result.err
 
 
 async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedController) -> None:
@@ -274,12 +274,12 @@ async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedCo
         [node_pb2.WatchNodesResponse(bookmark=True), node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n2"))],
         NOT_FOUND,
     )
-    ran = await ctl("get", "nodes", "-w", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.NOT_FOUND
-    tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
+    result = await ctl("get", "nodes", "-w", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.NOT_FOUND
+    tokens = [request.resume_token for request in controller.requests(node_pb2.WatchNodesRequest)]
     assert tokens == ["", "t1", "", ""]
-    assert "the watch is restarting" in ran.err
-    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+    assert "the watch is restarting" in result.err
+    assert [line.split()[:2] for line in result.out.splitlines()] == [
         ["EVENT", "ID"],
         ["existing", "n1"],
         ["changed", "n2"],
@@ -290,16 +290,16 @@ async def test_watch_prints_one_json_object_per_line(serve: Serve, controller: S
     first = policy_pb2.WatchPoliciesResponse(changed=policy_pb2.Policy(id="p1"), resume_token="t1")
     second = policy_pb2.WatchPoliciesResponse(deleted="domains/a/policies/p1", resume_token="t2")
     controller.on(policy_pb2.WatchPoliciesRequest, [first, second], NOT_FOUND)
-    ran = await ctl("get", "policies", "-w", "-o", "json", "--server", await serve(controller))
-    steps = [json.loads(line) for line in ran.out.splitlines()]
-    assert [each["resumeToken"] for each in steps] == ["t1", "t2"]
+    result = await ctl("get", "policies", "-w", "-o", "json", "--server", await serve(controller))
+    steps = [json.loads(line) for line in result.out.splitlines()]
+    assert [step["resumeToken"] for step in steps] == ["t1", "t2"]
     assert controller.requests(policy_pb2.WatchPoliciesRequest)[1].resume_token == "t2"
 
 
 async def test_watch_stops_retrying_if_the_stream_keeps_closing(serve: Serve, controller: ScriptedController) -> None:
     controller.on(audit_pb2.WatchAuditEntriesRequest, [])
-    ran = await ctl("get", "audit", "-w", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.UNAVAILABLE
+    result = await ctl("get", "audit", "-w", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.UNAVAILABLE
     assert 1 < len(controller.calls) < 10
 
 

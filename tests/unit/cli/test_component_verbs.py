@@ -16,9 +16,9 @@ async def test_source_package_query_abbreviates_the_binary_package_list(
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node])
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
     address = await serve(controller)
-    ran = await ctl("get", "affected-nodes", "pkg:deb/debian/gcc-12?arch=source", "--server", address)
-    assert "pkg:deb/debian/lib2@1 and 2 more" in ran.out
-    assert "lib3" not in ran.out
+    result = await ctl("get", "affected-nodes", "pkg:deb/debian/gcc-12?arch=source", "--server", address)
+    assert "pkg:deb/debian/lib2@1 and 2 more" in result.out
+    assert "lib3" not in result.out
 
 
 async def test_package_query_reports_unknown_nodes_and_the_reason(serve: Serve, controller: ScriptedController) -> None:
@@ -53,21 +53,21 @@ async def test_package_query_shows_the_component_that_contains_the_package(
     )
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node], counts=counts)
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
-    ran = await ctl("get", "affected-nodes", "log4j-core", "--server", await serve(controller))
-    assert f"AFFECTED web {LOG4J}@2.14.1" in " ".join(ran.out.split())
-    assert "unknown: 2 without an SBOM, 1 with an unmeasured component" in ran.out
-    assert "use a package URL to also identify" in ran.err
+    result = await ctl("get", "affected-nodes", "log4j-core", "--server", await serve(controller))
+    assert f"AFFECTED web {LOG4J}@2.14.1" in " ".join(result.out.split())
+    assert "unknown: 2 without an SBOM, 1 with an unmeasured component" in result.out
+    assert "use a package URL to also identify" in result.err
 
 
 async def test_lineage_shows_host_releases_and_missing_data(serve: Serve, controller: ScriptedController) -> None:
     reply = artifact_pb2.GetSbomLineageResponse(
         versions=[{"digest": "sha256:aa"}],
-        releases=[{"digest": f"sha256:{each}", "component": "web"} for each in ("bb", "cc")],
+        releases=[{"digest": f"sha256:{digits}", "component": "web"} for digits in ("bb", "cc")],
         unknown_components=["modem"],
     )
     controller.on(artifact_pb2.GetSbomLineageRequest, reply)
-    ran = await ctl("get", "sboms", "n1", "--component", "web", "--server", await serve(controller))
-    assert [line.split()[0] for line in ran.out.splitlines()[1:]] == ["(host)", "web", "web"]
-    assert "cannot be compared" in ran.err
-    assert "running version of these components: modem" in ran.err
+    result = await ctl("get", "sboms", "n1", "--component", "web", "--server", await serve(controller))
+    assert [line.split()[0] for line in result.out.splitlines()[1:]] == ["(host)", "web", "web"]
+    assert "cannot be compared" in result.err
+    assert "running version of these components: modem" in result.err
     assert controller.requests(artifact_pb2.GetSbomLineageRequest)[0].component == "web"

@@ -35,8 +35,8 @@ async def test_next_address_is_tried_when_the_connection_is_refused(
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, CREATED)
     address = await serve(controller)
-    ran = await ctl("--server", f"{UNUSED_ADDRESS},{address}", *CREATE)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("--server", f"{UNUSED_ADDRESS},{address}", *CREATE)
+    assert result.exit_code == ExitCode.OK
     assert len(controller.calls) == 1
 
 
@@ -47,18 +47,18 @@ async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: S
     )
     leader.on(policy_pb2.CreatePolicyRequest, CREATED)
     servers = f"{await serve(standby)},{await serve(leader)}"
-    ran = await ctl("--server", servers, *CREATE)
-    assert ran.exit_code == ExitCode.OK
-    assert "NOT_LEADER" in ran.err
+    result = await ctl("--server", servers, *CREATE)
+    assert result.exit_code == ExitCode.OK
+    assert "NOT_LEADER" in result.err
     first, second = standby.calls[0].request, leader.calls[0].request
     assert first == second
 
 
 async def test_retries_of_an_unknown_outcome_share_one_request_id(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE, UNAVAILABLE, CREATED)
-    ran = await ctl("--server", await serve(controller), *CREATE)
-    assert ran.exit_code == ExitCode.OK
-    ids = [each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)]
+    result = await ctl("--server", await serve(controller), *CREATE)
+    assert result.exit_code == ExitCode.OK
+    ids = [request.request_id for request in controller.requests(policy_pb2.CreatePolicyRequest)]
     assert len(ids) == 3
     assert len(set(ids)) == 1
     assert ids[0]
@@ -77,29 +77,29 @@ async def test_timed_out_write_is_retried_once_with_the_same_request_id(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, NoReply())
-    ran = await ctl("--server", await serve(controller), "--timeout", "200ms", *CREATE)
-    assert ran.exit_code == ExitCode.TIMEOUT
+    result = await ctl("--server", await serve(controller), "--timeout", "200ms", *CREATE)
+    assert result.exit_code == ExitCode.TIMEOUT
     first, second = controller.requests(policy_pb2.CreatePolicyRequest)
     assert first.request_id == second.request_id
-    assert f"--request-id {first.request_id}" in ran.err
+    assert f"--request-id {first.request_id}" in result.err
 
 
 async def test_timed_out_read_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.GetPolicyRequest, NoReply())
     address = await serve(controller)
-    ran = await ctl("get", "policy", "a1/p1", "--server", address, "--timeout", "200ms")
-    assert ran.exit_code == ExitCode.TIMEOUT
+    result = await ctl("get", "policy", "a1/p1", "--server", address, "--timeout", "200ms")
+    assert result.exit_code == ExitCode.TIMEOUT
     assert len(controller.calls) == 1
 
 
 async def test_retries_are_bounded(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE)
-    ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
-    assert ran.exit_code == ExitCode.UNAVAILABLE
+    result = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
+    assert result.exit_code == ExitCode.UNAVAILABLE
     assert 1 < len(controller.calls) < 10
-    assert {each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)} == {"mine"}
-    assert "link is down" in ran.err
-    assert "--request-id mine" in ran.err
+    assert {request.request_id for request in controller.requests(policy_pb2.CreatePolicyRequest)} == {"mine"}
+    assert "link is down" in result.err
+    assert "--request-id mine" in result.err
 
 
 @pytest.fixture
@@ -117,9 +117,9 @@ async def test_only_uncertain_outcomes_are_reported_as_unknown(
 ) -> None:
     fail = ErrorReply(grpc.StatusCode.UNAVAILABLE, "as scripted", reason=reason)
     controller.on(policy_pb2.CreatePolicyRequest, fail)
-    ran = await ctl("--server", await serve(controller), *CREATE)
-    assert f"reason: {reason}" in ran.err
-    assert ("may or may not have been applied" in ran.err) is not known
+    result = await ctl("--server", await serve(controller), *CREATE)
+    assert f"reason: {reason}" in result.err
+    assert ("may or may not have been applied" in result.err) is not known
 
 
 @pytest.mark.usefixtures("one_round")
@@ -136,10 +136,10 @@ async def test_server_error_does_not_suggest_checking_connectivity(
     serve: Serve, controller: ScriptedController, code: grpc.StatusCode, reason: str, advice: str
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, ErrorReply(code, "as scripted", reason=reason))
-    ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert advice in " ".join(ran.err.split())
-    assert "check that a controller is listening" not in ran.err
-    assert "whoami" not in ran.err
+    result = await ctl("get", "peers", "--server", await serve(controller))
+    assert advice in " ".join(result.err.split())
+    assert "check that a controller is listening" not in result.err
+    assert "whoami" not in result.err
 
 
 @pytest.mark.usefixtures("one_round")
@@ -152,18 +152,18 @@ async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     standby.on(
         policy_pb2.CreatePolicyRequest, ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER")
     )
-    ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
-    assert "error: UNAVAILABLE: no answer came" in ran.err
-    assert "may or may not have been applied" in ran.err
+    result = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
+    assert "error: UNAVAILABLE: no answer came" in result.err
+    assert "may or may not have been applied" in result.err
 
 
 async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(serve: Serve, controller: ScriptedController) -> None:
     lost = ErrorReply(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
     controller.on(policy_pb2.CreatePolicyRequest, lost, ErrorReply(grpc.StatusCode.FAILED_PRECONDITION))
-    ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
-    assert ran.exit_code == ExitCode.UNAVAILABLE
-    assert "may or may not have been applied" in ran.err
-    assert "--request-id mine" in ran.err
+    result = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
+    assert result.exit_code == ExitCode.UNAVAILABLE
+    assert "may or may not have been applied" in result.err
+    assert "--request-id mine" in result.err
 
 
 async def test_stale_replica_warns_once_and_current_reads_can_be_required(
@@ -171,10 +171,10 @@ async def test_stale_replica_warns_once_and_current_reads_can_be_required(
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
     controller.initial_metadata = (("souverix-as-of", "2026-03-01T10:00:00.000Z"),)
-    ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("get", "peers", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
     cause = "a link is down or has just reconnected"
-    assert f"may be stale (as of 2026-03-01T10:00:00.000Z): {cause}\n" in ran.err
+    assert f"may be stale (as of 2026-03-01T10:00:00.000Z): {cause}\n" in result.err
     await ctl("get", "peers", "--current", "--server", controller.address)
     demands = [call.metadata.get("souverix-read") for call in controller.calls]
     assert demands == [None, "current"]
@@ -184,17 +184,17 @@ async def test_intentionally_closed_link_is_not_reported_as_down(serve: Serve, c
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
     as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
     controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
-    ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert "a link is waiting for its next scheduled sync" in ran.err
-    assert "is down" not in ran.err
+    result = await ctl("get", "peers", "--server", await serve(controller))
+    assert "a link is waiting for its next scheduled sync" in result.err
+    assert "is down" not in result.err
 
 
 async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, ErrorReply(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken"))
     other = ScriptedController()
     other.on(policy_pb2.CreatePolicyRequest, CREATED)
-    ran = await ctl("--server", f"{await serve(controller)},{await serve(other)}", *CREATE)
-    assert ran.exit_code == ExitCode.CONFLICT
+    result = await ctl("--server", f"{await serve(controller)},{await serve(other)}", *CREATE)
+    assert result.exit_code == ExitCode.CONFLICT
     assert other.calls == []
 
 
@@ -218,14 +218,14 @@ async def test_each_status_has_its_exit_code_and_a_next_step(
     serve: Serve, controller: ScriptedController, code: grpc.StatusCode, exit_code: int
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, ErrorReply(code, "as scripted"))
-    ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert ran.exit_code == exit_code
-    assert ran.out == ""
-    assert f"error: {code.name}: as scripted" in ran.err
+    result = await ctl("get", "peers", "--server", await serve(controller))
+    assert result.exit_code == exit_code
+    assert result.out == ""
+    assert f"error: {code.name}: as scripted" in result.err
     # These codes have no default hint, because the remedy depends on the server's message.
     codes_without_hint = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION)
-    assert ("next step: " in ran.err) == (code not in codes_without_hint)
-    assert "Traceback" not in ran.err
+    assert ("next step: " in result.err) == (code not in codes_without_hint)
+    assert "Traceback" not in result.err
 
 
 async def test_error_shows_reason_metadata_violations_and_server_hint(
@@ -242,7 +242,7 @@ async def test_error_shows_reason_metadata_violations_and_server_hint(
             retry_after_s=7,
         ),
     )
-    ran = await ctl("get", "peers", "--server", await serve(controller))
+    result = await ctl("get", "peers", "--server", await serve(controller))
     for part in (
         "reason: NOT_MASTER_OF_RECORD",
         "master_of_record: region-a-control",
@@ -250,7 +250,7 @@ async def test_error_shows_reason_metadata_violations_and_server_hint(
         "retry after: 7s",
         "next step: ask region-a-control",
     ):
-        assert part in ran.err
+        assert part in result.err
 
 
 async def test_rejected_field_is_reported_once_by_its_option_name(serve: Serve, controller: ScriptedController) -> None:
@@ -266,9 +266,9 @@ async def test_rejected_field_is_reported_once_by_its_option_name(serve: Serve, 
         ),
     )
     command = ("set", "placement", "n1", "--domain", "a1", "--reason", "x", "--wait-durable", "mars")
-    ran = await ctl(*command, "--server", await serve(controller))
-    assert ran.err.count("not on the path") == 1
-    assert "next step: correct the value of --wait-durable" in ran.err
+    result = await ctl(*command, "--server", await serve(controller))
+    assert result.err.count("not on the path") == 1
+    assert "next step: correct the value of --wait-durable" in result.err
 
 
 async def test_principal_is_sent_with_every_request(
@@ -283,9 +283,9 @@ async def test_principal_is_sent_with_every_request(
     await ctl("--principal", "user:first", "get", "peers")
     monkeypatch.delenv("SOUVERIX_PRINCIPAL")
     await ctl("get", "peers")
-    said = [call.metadata["souverix-principal"] for call in controller.calls]
-    assert said[:3] == ["user:env", "user:flag", "user:first"]
-    assert said[3].startswith("user:")
+    principals = [call.metadata["souverix-principal"] for call in controller.calls]
+    assert principals[:3] == ["user:env", "user:flag", "user:first"]
+    assert principals[3].startswith("user:")
 
 
 async def test_named_context_overrides_the_environment_but_not_options(
@@ -302,14 +302,14 @@ async def test_named_context_overrides_the_environment_but_not_options(
     assert (await ctl("get", "peers")).exit_code == ExitCode.UNAVAILABLE
     assert (await ctl("get", "peers", "--context", "lab")).exit_code == ExitCode.OK
     await ctl("--context", "lab", "get", "peers", "--principal", "user:flag")
-    said = [call.metadata["souverix-principal"] for call in controller.calls]
-    assert said == ["user:lab", "user:lab", "user:flag"]
+    principals = [call.metadata["souverix-principal"] for call in controller.calls]
+    assert principals == ["user:lab", "user:lab", "user:flag"]
 
 
 @pytest.mark.parametrize("principal", ["user:ä", "user:a b", "alice", "user:", "user:" + "x" * 129])
 async def test_invalid_principal_is_rejected(principal: str) -> None:
-    ran = await ctl("get", "peers", "--server", UNUSED_ADDRESS, "--principal", principal)
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("get", "peers", "--server", UNUSED_ADDRESS, "--principal", principal)
+    assert result.exit_code == ExitCode.USAGE
 
 
 async def test_missing_user_name_asks_for_an_explicit_principal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -317,15 +317,15 @@ async def test_missing_user_name_asks_for_an_explicit_principal(monkeypatch: pyt
         raise OSError("no entry for uid")
 
     monkeypatch.setattr("getpass.getuser", unknown)
-    ran = await ctl("get", "peers", "--server", UNUSED_ADDRESS)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "--principal" in ran.err
+    result = await ctl("get", "peers", "--server", UNUSED_ADDRESS)
+    assert result.exit_code == ExitCode.USAGE
+    assert "--principal" in result.err
 
 
 async def test_missing_server_explains_how_to_configure_one() -> None:
-    ran = await ctl("get", "peers")
-    assert ran.exit_code == ExitCode.USAGE
-    assert "SOUVERIX_SERVER" in ran.err
+    result = await ctl("get", "peers")
+    assert result.exit_code == ExitCode.USAGE
+    assert "SOUVERIX_SERVER" in result.err
 
 
 @contextlib.asynccontextmanager
@@ -342,8 +342,8 @@ async def run_empty_server(credentials: grpc.ServerCredentials | None) -> AsyncI
 
 
 async def test_missing_client_certificate_is_reported(certificate_tree: CertificateTree, tmp_path: Path) -> None:
-    held = ReloadedCredentials(certificate_tree.controller("region-a"))
-    async with run_empty_server(ListenerTls(held).credentials()) as address:
+    credentials = ReloadedCredentials(certificate_tree.controller("region-a"))
+    async with run_empty_server(ListenerTls(credentials).credentials()) as address:
         forgotten = await ctl(*CREATE, "--server", address)
         stranger = CertificateTree(tmp_path).leaf("region-a", Kind.USER, "alice")
         disbelieved = await ctl(*CREATE, "--server", address, "--tls", str(stranger.certificate.parent))
@@ -357,11 +357,11 @@ async def test_missing_client_certificate_is_reported(certificate_tree: Certific
 async def test_tls_connection_to_a_plaintext_server_is_diagnosed(certificate_tree: CertificateTree) -> None:
     files = certificate_tree.leaf("region-a", Kind.USER, "alice")
     async with run_empty_server(None) as address:
-        ran = await ctl(*CREATE, "--server", address, "--tls", str(files.certificate.parent))
-    assert ran.exit_code == ExitCode.UNAVAILABLE
-    assert "does not use TLS: remove --tls" in ran.err
+        result = await ctl(*CREATE, "--server", address, "--tls", str(files.certificate.parent))
+    assert result.exit_code == ExitCode.UNAVAILABLE
+    assert "does not use TLS: remove --tls" in result.err
 
 
 async def test_refused_connection_is_reported() -> None:
-    ran = await ctl(*CREATE, "--server", UNUSED_ADDRESS)
-    assert "check that a controller is listening on this address" in ran.err
+    result = await ctl(*CREATE, "--server", UNUSED_ADDRESS)
+    assert "check that a controller is listening on this address" in result.err

@@ -165,9 +165,9 @@ def test_assignment_value_can_be_json(text: str, value: object) -> None:
              '{"a": 1, "a": 2}', "[" * 5000],
 )  # fmt: skip
 def test_lossy_value_is_rejected_with_a_quoting_hint(text: str) -> None:
-    with pytest.raises(BadInput) as caught:
+    with pytest.raises(BadInput) as exc_info:
         apply_edits([f"a={text}"])
-    quoted = caught.value.next_step.partition("'")[2].removesuffix("'")
+    quoted = exc_info.value.next_step.partition("'")[2].removesuffix("'")
     document = apply_edits([f"a={quoted}"])
     assert MessageToDict(document) == {"a": text}
 

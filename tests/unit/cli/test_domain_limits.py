@@ -34,5 +34,5 @@ async def test_child_limits_and_data_restrictions_are_set_and_removed(
     for request in (declared, removed):
         assert list(request.update_mask.paths) == ["spec.child_limits", "spec.restricted_data"]
     for wrong in ("a1", "a1 nodes=5", "a1 events=many"):
-        refused = await ctl("set", "domain", "a", "--child-limit", wrong, "--server", address)
-        assert refused.exit_code == ExitCode.USAGE
+        rejection = await ctl("set", "domain", "a", "--child-limit", wrong, "--server", address)
+        assert rejection.exit_code == ExitCode.USAGE

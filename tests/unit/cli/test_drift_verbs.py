@@ -91,16 +91,16 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("mild", 1), twin("grave", 9)]))
     address = await serve(controller)
-    ran = await ctl("get", "drift", "region-a", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert "changes to 2 nodes are not included yet" in ran.err
-    lines = ran.out.splitlines()
+    result = await ctl("get", "drift", "region-a", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
+    assert "changes to 2 nodes are not included yet" in result.err
+    lines = result.out.splitlines()
     assert lines[1].split()[:12] == [
         "region-a", "7", "2", "0", "1", "3", "0", "HIGH", "9", "7", "15m", "-",
     ]  # fmt: skip
-    assert ran.out.index("grave") < ran.out.index("mild")
-    (asked,) = controller.requests(domain_pb2.ListDomainsRequest)
-    assert (asked.domain, asked.include_subtree) == ("region-a", True)
+    assert result.out.index("grave") < result.out.index("mild")
+    (request,) = controller.requests(domain_pb2.ListDomainsRequest)
+    assert (request.domain, request.include_subtree) == ("region-a", True)
     (nodes,) = controller.requests(node_pb2.ListNodesRequest)
     assert (nodes.domain, nodes.include_subtree) == ("region-a", True)
     assert nodes.filter == "drift.state != IN_SPEC"
@@ -112,10 +112,10 @@ async def test_all_domains_are_shown_by_default_and_structured_output_is_one_doc
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("n1", 1)]))
     address = await serve(controller)
-    ran = await ctl("--server", address, "get", "drift", "-o", "json")
-    printed = json.loads(ran.out)
-    assert [each["id"] for each in printed["domains"]] == ["region-a", "a1"]
-    assert [each["id"] for each in printed["nodes"]] == ["n1"]
+    result = await ctl("--server", address, "get", "drift", "-o", "json")
+    printed = json.loads(result.out)
+    assert [domain["id"] for domain in printed["domains"]] == ["region-a", "a1"]
+    assert [node["id"] for node in printed["nodes"]] == ["n1"]
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == ""
 
 
@@ -126,30 +126,30 @@ async def test_violation_of_the_active_policy_is_not_shown_as_a_version_mismatch
     found.drift.policy_drift.actual_policy = "base"
     found.drift.policy_drift.actual_version = "v2.1"
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=found))
-    ran = await ctl("get", "drift", "nodes/n1", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert "policy_version" not in ran.out
-    assert "1 violation" in ran.err
+    result = await ctl("get", "drift", "nodes/n1", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
+    assert "policy_version" not in result.out
+    assert "1 violation" in result.err
 
 
 async def test_a_node_is_shown_field_by_field(serve: Serve, controller: ScriptedController) -> None:
     controller.on(domain_pb2.ListDomainsRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_with_drift_details()))
     address = await serve(controller)
-    ran = await ctl("get", "drift", "n1", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    rows = {line.split()[0]: line.split()[1:] for line in ran.out.splitlines() if line}
+    result = await ctl("get", "drift", "n1", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
+    rows = {line.split()[0]: line.split()[1:] for line in result.out.splitlines() if line}
     assert rows["components.app.target_version"] != []
     assert rows["components.app.configuration.rate_limit.max_cps"][:2] == ["2000", "1500"]
     assert rows["components.app.configuration.stir.mode"][:2] == ["hard", "-"]
     assert rows["measured.gateway.peers"][:5] == ["at", "least", "2", "1", "HIGH"]
-    assert "limit set by policy a1/peering" in ran.out
-    assert "declared 1h ago" in ran.out
-    assert "policy compliance: 95%, 1 violation" in ran.err
-    assert "waived until 2027-01-15T08:00:00Z by user:alice: debugging" in ran.out
-    assert "missing_security_patch" in ran.out
-    assert "UNKNOWN" in ran.out
-    assert "1 more difference" in ran.err
+    assert "limit set by policy a1/peering" in result.out
+    assert "declared 1h ago" in result.out
+    assert "policy compliance: 95%, 1 violation" in result.err
+    assert "waived until 2027-01-15T08:00:00Z by user:alice: debugging" in result.out
+    assert "missing_security_patch" in result.out
+    assert "UNKNOWN" in result.out
+    assert "1 more difference" in result.err
     named = await ctl("get", "drift", "nodes/n1", "-o", "json", "--server", address)
     assert json.loads(named.out)["node"]["drift"]["score"] == 4
     assert len(controller.requests(domain_pb2.ListDomainsRequest)) == 1
@@ -157,8 +157,8 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
 
 async def test_explicit_domain_name_is_not_looked_up_as_a_node(serve: Serve, controller: ScriptedController) -> None:
     controller.on(domain_pb2.ListDomainsRequest, ErrorReply(grpc.StatusCode.NOT_FOUND))
-    ran = await ctl("get", "drift", "domains/gone", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.NOT_FOUND
+    result = await ctl("get", "drift", "domains/gone", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.NOT_FOUND
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == "gone"
 
 
@@ -174,32 +174,32 @@ async def test_watch_shows_drift_appearing_and_clearing(serve: Serve, controller
             ErrorReply(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl("get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller))
-    assert "existing" in ran.out
-    assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "3"]
-    assert "no longer matches" in ran.err
-    (asked,) = controller.requests(node_pb2.WatchNodesRequest)
-    assert (asked.domain, asked.include_subtree) == ("region-a", False)
+    result = await ctl("get", "drift", "region-a", "--no-subtree", "--watch", "--server", await serve(controller))
+    assert "existing" in result.out
+    assert result.out.splitlines()[1].split()[3:5] == ["DRIFTING", "3"]
+    assert "no longer matches" in result.err
+    (request,) = controller.requests(node_pb2.WatchNodesRequest)
+    assert (request.domain, request.include_subtree) == ("region-a", False)
 
 
 async def test_one_node_can_be_watched(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin("n1", 1)))
     step = node_pb2.WatchNodesResponse(changed=twin("n1", 5))
     controller.on(node_pb2.WatchNodesRequest, [step, ErrorReply(grpc.StatusCode.PERMISSION_DENIED)])
-    ran = await ctl("get", "drift", "nodes/n1", "--watch", "--server", await serve(controller))
-    assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "5"]
+    result = await ctl("get", "drift", "nodes/n1", "--watch", "--server", await serve(controller))
+    assert result.out.splitlines()[1].split()[3:5] == ["DRIFTING", "5"]
     assert controller.requests(node_pb2.WatchNodesRequest)[0].filter == "id = n1"
 
 
 async def test_waiver_is_sent_with_its_expiry(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.WaiveDriftRequest, node_pb2.WaiveDriftResponse(node=twin("n1", 0), receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "create", "waiver", "n1", "configuration.log", "--reason", "debugging", "--duration", "12h", "--any-value",
         "--etag", "e1", "--server", address,
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.startswith("configuration.log on n1 waived until 20")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.startswith("configuration.log on n1 waived until 20")
     (sent,) = controller.requests(node_pb2.WaiveDriftRequest)
     assert (sent.name, sent.field, sent.reason) == ("nodes/n1", "configuration.log", "debugging")
     assert (sent.any_value, sent.etag) == (True, "e1")
@@ -209,10 +209,10 @@ async def test_waiver_is_sent_with_its_expiry(serve: Serve, controller: Scripted
 
 @pytest.mark.parametrize("given", [("--for", "0s"), ("--for", "soon"), ()])
 async def test_waiver_without_a_valid_expiry_is_not_sent(given: tuple[str, ...]) -> None:
-    ran = await ctl(
+    result = await ctl(
         "create", "waiver", "n1", "components.app.target_version", "--reason", "r", *given, "--server", "127.0.0.1:1"
     )
-    assert ran.exit_code == ExitCode.USAGE
+    assert result.exit_code == ExitCode.USAGE
 
 
 async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController) -> None:
@@ -220,8 +220,8 @@ async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController)
         node_pb2.RevokeDriftWaiverRequest, node_pb2.RevokeDriftWaiverResponse(node=twin("n1", 2), receipt=RECEIPT)
     )
     address = await serve(controller)
-    ran = await ctl("delete", "waiver", "n1", "components.app.target_version", "--server", address)
-    assert ran.out.startswith("waiver for components.app.target_version on n1 revoked")
+    result = await ctl("delete", "waiver", "n1", "components.app.target_version", "--server", address)
+    assert result.out.startswith("waiver for components.app.target_version on n1 revoked")
     (sent,) = controller.requests(node_pb2.RevokeDriftWaiverRequest)
     assert (sent.name, sent.field) == ("nodes/n1", "components.app.target_version")
 
@@ -232,8 +232,8 @@ async def test_nodes_are_listed_with_their_score_and_filtered_by_it(
     unknown = node_pb2.Node(id="n2", drift=drift_pb2.Drift(state=drift_pb2.DRIFT_STATE_UNKNOWN))
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("n1", 2.5), unknown]))
     address = await serve(controller)
-    ran = await ctl("get", "nodes", "--filter", "score >= 1.5", "--server", address)
-    assert "DRIFTING (2.5)" in ran.out
-    assert "UNKNOWN" in ran.out
+    result = await ctl("get", "nodes", "--filter", "score >= 1.5", "--server", address)
+    assert "DRIFTING (2.5)" in result.out
+    assert "UNKNOWN" in result.out
     (sent,) = controller.requests(node_pb2.ListNodesRequest)
     assert sent.filter == "score >= 1.5"

@@ -25,13 +25,13 @@ async def test_token_is_shown_once_with_the_root_to_trust(serve: Serve, controll
         receipt=RECEIPT,
     )
     controller.on(enrollment_pb2.CreateJoinTokenRequest, reply)
-    ran = await ctl(
+    result = await ctl(
         "create", "token", "zone-1", "--node", "edge-7", "--relay", "--needs-approval", "--valid-for", "2h",
         "--reason", "rack 12", "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert SECRET in ran.out
-    assert "ab" * 32 in ran.out
+    assert result.exit_code == ExitCode.OK, result.err
+    assert SECRET in result.out
+    assert "ab" * 32 in result.out
     (request,) = controller.requests(enrollment_pb2.CreateJoinTokenRequest)
     spec = request.spec
     assert (request.domain, spec.node, spec.reason) == ("zone-1", "edge-7", "rack 12")
@@ -54,9 +54,9 @@ async def test_token_can_be_written_to_a_file_instead(
     file = tmp_path / "enrollment-token"
     command = ("create", "token", "zone-1", "--out", str(file), "-o", "json")
     server = await serve(controller)
-    ran = await ctl(*command, "--server", server)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert SECRET not in ran.out + ran.err
+    result = await ctl(*command, "--server", server)
+    assert result.exit_code == ExitCode.OK, result.err
+    assert SECRET not in result.out + result.err
     assert file.read_text().split() == [SECRET, "ab" * 32]
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
@@ -82,11 +82,11 @@ async def test_pending_machines_are_listed_with_their_keys(serve: Serve, control
     )
     reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[waiting, by_tpm])
     controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
-    ran = await ctl("get", "enrollments", "--pending", "--server", await serve(controller))
+    result = await ctl("get", "enrollments", "--pending", "--server", await serve(controller))
     for shown in ("zone-1/edge-7", "PENDING", "0123456789abcdef"):
-        assert shown in ran.out
+        assert shown in result.out
     for shown in ("zone-1/tpm-fe", "fe" * 8, "edge-8, manufacturer unverified: it is on no list"):
-        assert shown in ran.out
+        assert shown in result.out
     (request,) = controller.requests(enrollment_pb2.ListEnrollmentsRequest)
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]
 
@@ -100,8 +100,8 @@ async def test_list_shows_why_a_tpm_certificate_was_rejected(serve: Serve, contr
     )
     reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[enrollment])
     controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
-    ran = await ctl("get", "enrollments", "--server", await serve(controller))
-    assert f"manufacturer unverified ({reason})" in ran.out
+    result = await ctl("get", "enrollments", "--server", await serve(controller))
+    assert f"manufacturer unverified ({reason})" in result.out
 
 
 async def test_decision_includes_the_machine_and_the_reason(serve: Serve, controller: ScriptedController) -> None:
@@ -109,8 +109,8 @@ async def test_decision_includes_the_machine_and_the_reason(serve: Serve, contro
     controller.on(enrollment_pb2.RejectEnrollmentRequest, enrollment_pb2.RejectEnrollmentResponse(receipt=RECEIPT))
     server = await serve(controller)
     for verb in ("approve", "reject"):
-        ran = await ctl("pki", verb, "zone-1/edge-7", "--reason", "seen", "--etag", "e1", "--server", server)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await ctl("pki", verb, "zone-1/edge-7", "--reason", "seen", "--etag", "e1", "--server", server)
+        assert result.exit_code == ExitCode.OK, result.err
     for kind in (enrollment_pb2.ApproveEnrollmentRequest, enrollment_pb2.RejectEnrollmentRequest):
         (request,) = controller.requests(kind)
         assert request.name == "domains/zone-1/enrollments/edge-7"
@@ -121,6 +121,6 @@ async def test_decision_includes_the_machine_and_the_reason(serve: Serve, contro
 async def test_invalid_target_is_rejected_before_sending(
     serve: Serve, controller: ScriptedController, name: str
 ) -> None:
-    ran = await ctl("delete", "token", name, "--server", await serve(controller))
-    assert ran.exit_code != ExitCode.OK
-    assert "DOMAIN/ID" in ran.err
+    result = await ctl("delete", "token", name, "--server", await serve(controller))
+    assert result.exit_code != ExitCode.OK
+    assert "DOMAIN/ID" in result.err

@@ -51,8 +51,8 @@ async def test_a_policy_document_replaces_the_whole_spec(
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
     fleet = write_documents(tmp_path, policy_document("base", **spec))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert sorted(ran.out.splitlines()) == [
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert sorted(result.out.splitlines()) == [
         "    plan: changes no nodes",
         "    spec.components.app.configuration.tls: 1 → true",
         "    spec.priority: 5 → none",
@@ -104,8 +104,8 @@ async def test_applying_the_output_of_get_changes_nothing(
     for format in ("json", "yaml"):
         printed = await ctl("get", "node", "n1", "-o", format, "--server", address)
         (tmp_path / f"n1.{format}").write_text(printed.out)
-        ran = await ctl("diff", "-f", str(tmp_path / f"n1.{format}"), "--server", address)
-        assert (ran.exit_code, ran.out) == (ExitCode.OK, ""), ran.err
+        result = await ctl("diff", "-f", str(tmp_path / f"n1.{format}"), "--server", address)
+        assert (result.exit_code, result.out) == (ExitCode.OK, ""), result.err
 
 
 async def test_rejected_resource_does_not_block_the_others(
@@ -115,13 +115,13 @@ async def test_rejected_resource_does_not_block_the_others(
     changed_meanwhile = ErrorReply(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
     controller.on(policy_pb2.UpdatePolicyRequest, changed_meanwhile, UPDATED)
     fleet = write_documents(tmp_path, policy_document("p1", version="v1"), policy_document("p2", version="v1"))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
     sent = controller.requests(policy_pb2.UpdatePolicyRequest)
-    assert [each.policy.etag for each in sent] == ["etag of p1", "etag of p2"]
-    assert "1 change applied" in ran.err
-    assert "not applied: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
-    assert "1 of 2 changes could not be applied" in ran.err
+    assert [request.policy.etag for request in sent] == ["etag of p1", "etag of p2"]
+    assert "1 change applied" in result.err
+    assert "not applied: change policy a1/p1\nerror: ABORTED: changed meanwhile" in result.err
+    assert "1 of 2 changes could not be applied" in result.err
 
 
 async def test_unknown_outcome_is_not_reported_as_unapplied(
@@ -130,9 +130,9 @@ async def test_unknown_outcome_is_not_reported_as_unapplied(
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"))
     controller.on(policy_pb2.UpdatePolicyRequest, ErrorReply(grpc.StatusCode.INTERNAL))
     fleet = write_documents(tmp_path, policy_document("p1", version="v1"))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert "outcome unknown: change policy a1/p1" in ran.err
-    assert "1 of 1 change may not have been applied" in ran.err
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert "outcome unknown: change policy a1/p1" in result.err
+    assert "1 of 1 change may not have been applied" in result.err
 
 
 async def test_domains_are_created_under_their_parents_and_before_their_resources(
@@ -150,8 +150,8 @@ async def test_domains_are_created_under_their_parents_and_before_their_resource
         {"domain": {"name": "region", "spec": {"parent": "global"}}},
         {"owner": "team"},
     )
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
     requests = [call.request for call in controller.calls if call.method.startswith("Create")]
     labels = {OWNER_LABEL: "team"}
     for request in requests:
@@ -177,9 +177,9 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     unchanged = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}))
     assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
     fleet = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}), {"owner": "edge"})
-    refused = await ctl("apply", "-f", fleet, "--server", address)
-    assert refused.exit_code == ExitCode.FAILED
-    assert "fleet.yaml, document 1: the resource is owned by core" in refused.err
+    rejection = await ctl("apply", "-f", fleet, "--server", address)
+    assert rejection.exit_code == ExitCode.FAILED
+    assert "fleet.yaml, document 1: the resource is owned by core" in rejection.err
     assert not controller.requests(policy_pb2.UpdatePolicyRequest)
     taken = await ctl("apply", "-f", fleet, "--take-over", "--server", address)
     assert taken.exit_code == ExitCode.OK, taken.err
@@ -191,9 +191,9 @@ async def test_files_without_an_owner_prune_nothing(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     address = await serve(controller)
-    ran = await ctl("apply", "--prune", "-f", write_documents(tmp_path, policy_document()), "--server", address)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "requires the files to declare an owner" in ran.err
+    result = await ctl("apply", "--prune", "-f", write_documents(tmp_path, policy_document()), "--server", address)
+    assert result.exit_code == ExitCode.USAGE
+    assert "requires the files to declare an owner" in result.err
 
 
 async def test_a_node_in_another_domain_is_not_moved(
@@ -211,9 +211,9 @@ async def test_a_node_in_another_domain_is_not_moved(
     assert (change["action"], change["resource"]) == ("change", "node n1")
     assert change["fields"] == {"domain": {"before": "a2", "after": "a1"}}
     assert "is in domain a2, but the file specifies a1" in change["blocker"]
-    ran = await ctl("apply", "-f", fleet, "--server", address)
-    assert ran.exit_code == ExitCode.FAILED
-    assert "souverixctl set placement n1 --domain a1" in ran.err
+    result = await ctl("apply", "-f", fleet, "--server", address)
+    assert result.exit_code == ExitCode.FAILED
+    assert "souverixctl set placement n1 --domain a1" in result.err
 
 
 async def test_terminal_prompts_before_the_first_change(
@@ -231,8 +231,8 @@ async def test_terminal_prompts_before_the_first_change(
         terminal = io.StringIO(answer)
         monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
         monkeypatch.setattr(sys, "stdin", terminal)
-        ran = await ctl("apply", "-f", fleet, *options, "--server", address)
-        assert ran.exit_code == code, ran.err
+        result = await ctl("apply", "-f", fleet, *options, "--server", address)
+        assert result.exit_code == code, result.err
         assert len(controller.requests(policy_pb2.UpdatePolicyRequest)) == count
 
 
@@ -261,6 +261,6 @@ def test_error_identifies_file_document_and_field(tmp_path: Path, text: str, cau
     (tmp_path / ".github").mkdir()
     (tmp_path / ".github" / "ci.yaml").write_text("on: push")
     (tmp_path / "bad.yaml").write_text(text)
-    with pytest.raises(BadInput, match=cause) as refused:
+    with pytest.raises(BadInput, match=cause) as exc_info:
         read_declarations([tmp_path])
-    assert str(tmp_path) in refused.value.message
+    assert str(tmp_path) in exc_info.value.message

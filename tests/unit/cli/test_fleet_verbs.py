@@ -32,12 +32,12 @@ async def test_pages_are_joined_and_filters_are_sent(serve: Serve, controller: S
         node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")], next_page_token="t1"),
         node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n2")]),
     )
-    ran = await ctl(
+    result = await ctl(
         "get", "nodes", "--domain", "a", "--subtree", "--filter", "mode = LIVE",
         "-o", "json", "--server", await serve(controller),
     )  # fmt: skip
-    assert [each["id"] for each in json.loads(ran.out)["nodes"]] == ["n1", "n2"]
-    assert "nextPageToken" not in json.loads(ran.out)
+    assert [node["id"] for node in json.loads(result.out)["nodes"]] == ["n1", "n2"]
+    assert "nextPageToken" not in json.loads(result.out)
     first, second = controller.requests(node_pb2.ListNodesRequest)
     assert (first.page_token, second.page_token) == ("", "t1")
     assert (first.domain, first.include_subtree, first.filter) == ("a", True, "mode = LIVE")
@@ -49,9 +49,9 @@ async def test_limit_truncates_the_list_and_indicates_more_results(
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")], next_page_token="t1")
     controller.on(node_pb2.ListNodesRequest, reply)
     address = await serve(controller)
-    ran = await ctl("get", "nodes", "--limit", "1", "-o", "json", "--server", address)
-    assert json.loads(ran.out)["nextPageToken"] == "t1"
-    assert "set --limit to 0 to show all" in ran.err
+    result = await ctl("get", "nodes", "--limit", "1", "-o", "json", "--server", address)
+    assert json.loads(result.out)["nextPageToken"] == "t1"
+    assert "set --limit to 0 to show all" in result.err
     assert controller.calls[0].request.page_size == 1
 
 
@@ -59,9 +59,9 @@ async def test_repeated_page_token_does_not_cause_an_infinite_loop(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(next_page_token="t1"))
-    ran = await ctl("get", "nodes", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
-    assert "same page token twice" in ran.err
+    result = await ctl("get", "nodes", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
+    assert "same page token twice" in result.err
 
 
 async def test_flags_override_the_file_when_creating_a_node(
@@ -73,13 +73,13 @@ async def test_flags_override_the_file_when_creating_a_node(
         "id: n1\ndomain: a1\nspec: {kind: NODE_KIND_EDGE, zone: north, labels: {a: '1'}, tags: [x]}\n"
         "desiredState: {components: {app: {targetVersion: 2.1.0}}}\n"
     )
-    ran = await ctl(
+    result = await ctl(
         "create", "node", "-f", str(file), "--zone", "south", "--label", "b=2", "--tag", "lab",
         "--wait-durable", "global", "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.startswith("node n1 created in a1")
-    assert "durable at a1, global" in ran.out
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.startswith("node n1 created in a1")
+    assert "durable at a1, global" in result.out
     (sent,) = controller.requests(node_pb2.CreateNodeRequest)
     assert (sent.node_id, sent.domain, sent.durable_at) == ("n1", "a1", "global")
     assert sent.spec.zone == "south"
@@ -94,9 +94,9 @@ async def test_file_for_another_resource_is_rejected(
 ) -> None:
     file = tmp_path / "node.json"
     file.write_text(json.dumps({"name": "nodes/other", "spec": {"zone": "west"}}))
-    ran = await ctl("set", "node", "n1", "-f", str(file), "--server", await serve(controller))
-    assert ran.exit_code == 2
-    assert "describes nodes/other, not nodes/n1" in ran.err
+    result = await ctl("set", "node", "n1", "-f", str(file), "--server", await serve(controller))
+    assert result.exit_code == 2
+    assert "describes nodes/other, not nodes/n1" in result.err
 
 
 async def test_set_node_lists_changed_fields_in_the_update_mask(
@@ -127,8 +127,8 @@ async def test_a_printed_node_is_set_with_its_desired_state(
     printed = await ctl("get", "node", "n1", "-o", "yaml", "--server", address)
     file = tmp_path / "node.yaml"
     file.write_text(printed.out)
-    ran = await ctl("set", "node", "n1", "-f", str(file), "--server", address)
-    assert ran.out.startswith("node n1 changed: spec, desired state")
+    result = await ctl("set", "node", "n1", "-f", str(file), "--server", address)
+    assert result.out.startswith("node n1 changed: spec, desired state")
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert list(sent.update_mask.paths) == ["spec", "desired_state"]
     assert sent.node == node_pb2.Node(name="nodes/n1", etag="e1", spec=held.spec, desired_state=held.desired_state)
@@ -140,11 +140,11 @@ async def test_set_domain_lists_changed_fields_in_the_update_mask(
     held = domain_pb2.Domain(id="a3")
     controller.on(domain_pb2.UpdateDomainRequest, domain_pb2.UpdateDomainResponse(domain=held, receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "set", "domain", "a3", "--kind", "edge_zone", "--label", "a=1", "--etag", "e1",
         "--request-id", "r1", "--server", address,
     )  # fmt: skip
-    assert ran.out.startswith("domain a3 changed")
+    assert result.out.startswith("domain a3 changed")
     file = tmp_path / "domain.yaml"
     file.write_text("domain: {id: a3, etag: e9, spec: {displayName: Zone A3}}")
     await ctl("set", "domain", "domains/a3", "-f", str(file), "--server", address)
@@ -195,7 +195,7 @@ async def test_domain_windows_freezes_and_requirements_are_set_and_removed(
         "winter holidays",
     )
     assert freeze.allows_local_emergencies
-    assert [each.domain.spec.requires_approval for each in (declared, removed)] == [True, False]
+    assert [request.domain.spec.requires_approval for request in (declared, removed)] == [True, False]
     for request in (declared, removed):
         paths = ["spec.constraints.maintenance_window", "spec.freezes", "spec.requires_approval"]
         assert list(request.update_mask.paths) == paths
@@ -203,9 +203,9 @@ async def test_domain_windows_freezes_and_requirements_are_set_and_removed(
     assert not removed.domain.spec.freezes
     misplaced = ("+local-emergency holidays", "holidays +local-emergencies")
     wrongs = ("holidays", "2026-12-20/2027-01-02", "today/tomorrow x")
-    for wrong in (*wrongs, *(f"2026-12-20/2027-01-02 {each}" for each in misplaced)):
-        refused = await ctl("set", "domain", "a3", "--freeze", wrong, "--server", address)
-        assert refused.exit_code == ExitCode.USAGE
+    for wrong in (*wrongs, *(f"2026-12-20/2027-01-02 {suffix}" for suffix in misplaced)):
+        rejection = await ctl("set", "domain", "a3", "--freeze", wrong, "--server", address)
+        assert rejection.exit_code == ExitCode.USAGE
 
 
 async def test_desired_state_update_preserves_other_fields_and_uses_an_etag(
@@ -217,11 +217,11 @@ async def test_desired_state_update_preserves_other_fields_and_uses_an_etag(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "set", "desired-state", "n1", "--version", "app=2.1.0", "--config", "app:stir.mode=enforce",
         "--requires-online", "--server", address,
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
+    assert result.exit_code == ExitCode.OK, result.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert sorted(sent.update_mask.paths) == ["desired_state.components", "desired_state.constraints.requires_online"]
     assert MessageToDict(sent.node.desired_state) == {
@@ -239,8 +239,8 @@ async def test_only_the_specified_component_versions_change(serve: Serve, contro
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE))
     changes = ("--version", "agent=1.5", "--version", "modem=")
-    ran = await ctl("set", "desired-state", "n1", *changes, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("set", "desired-state", "n1", *changes, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert (list(sent.update_mask.paths), sent.node.etag) == (["desired_state.components"], "e1")
     assert MessageToDict(sent.node.desired_state)["components"] == {
@@ -255,15 +255,15 @@ async def test_document_update_is_retried_after_a_concurrent_write(
     monkeypatch.setattr(requests, "ATTEMPT_INTERVAL_S", 0)
     first, second = node_pb2.Node(id="n1", etag="e1"), node_pb2.Node(id="n1", etag="e2")
     second.desired_state.components["app"].configuration.update({"by": "others"})
-    controller.on(node_pb2.GetNodeRequest, *(node_pb2.GetNodeResponse(node=each) for each in (first, second)))
+    controller.on(node_pb2.GetNodeRequest, *(node_pb2.GetNodeResponse(node=node) for node in (first, second)))
     changed = ErrorReply(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH")
     done = node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT)
     controller.on(node_pb2.UpdateNodeRequest, changed, done)
     change = ("set", "desired-state", "n1", "--config", "app:a=1", "--server", await serve(controller))
-    ran = await ctl(*change)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    refused, made = controller.requests(node_pb2.UpdateNodeRequest)
-    assert (refused.node.etag, made.node.etag) == ("e1", "e2")
+    result = await ctl(*change)
+    assert result.exit_code == ExitCode.OK, result.err
+    rejection, made = controller.requests(node_pb2.UpdateNodeRequest)
+    assert (rejection.node.etag, made.node.etag) == ("e1", "e2")
     assert MessageToDict(made.node.desired_state.components["app"].configuration) == {"by": "others", "a": 1.0}
 
     controller.on(node_pb2.UpdateNodeRequest, changed)
@@ -290,8 +290,8 @@ async def test_a_retried_write_keeps_the_document_from_stdin(
 async def test_empty_replacement_clears_the_desired_state(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl("set", "desired-state", "n1", "--replace", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("set", "desired-state", "n1", "--replace", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert list(sent.update_mask.paths) == ["desired_state"]
     assert not sent.node.desired_state.ListFields()
@@ -299,8 +299,8 @@ async def test_empty_replacement_clears_the_desired_state(serve: Serve, controll
 
 async def test_desired_state_update_without_values_is_rejected(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=NODE))
-    ran = await ctl("set", "desired-state", "n1", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("set", "desired-state", "n1", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.USAGE
     assert controller.requests(node_pb2.UpdateNodeRequest) == []
 
 
@@ -319,27 +319,27 @@ async def test_a_node_is_moved_and_deleted_with_a_reason(serve: Serve, controlle
 async def test_unconfirmed_and_duplicate_writes_are_reported(serve: Serve, controller: ScriptedController) -> None:
     receipt = WriteReceipt(domain="a1", controller="a1-control", unconfirmed=True, repeated_request=True)
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=receipt))
-    ran = await ctl("delete", "node", "n1", "--server", await serve(controller))
-    assert "autonomously; the write is unconfirmed" in ran.err
-    assert "was already applied" in ran.err
+    result = await ctl("delete", "node", "n1", "--server", await serve(controller))
+    assert "autonomously; the write is unconfirmed" in result.err
+    assert "was already applied" in result.err
 
 
 async def test_validate_only_reports_that_nothing_was_written(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse())
-    ran = await ctl("delete", "node", "n1", "--dry-run", "--server", await serve(controller))
-    assert "nothing was written" in ran.out
+    result = await ctl("delete", "node", "n1", "--dry-run", "--server", await serve(controller))
+    assert "nothing was written" in result.out
     assert controller.requests(node_pb2.DeleteNodeRequest)[0].validate_only
 
 
 async def test_a_domain_needs_an_id_and_a_parent(serve: Serve, controller: ScriptedController) -> None:
-    made = domain_pb2.Domain(id="a3", etag="e")
-    controller.on(domain_pb2.CreateDomainRequest, domain_pb2.CreateDomainResponse(domain=made, receipt=RECEIPT))
+    domain = domain_pb2.Domain(id="a3", etag="e")
+    controller.on(domain_pb2.CreateDomainRequest, domain_pb2.CreateDomainResponse(domain=domain, receipt=RECEIPT))
     address = await serve(controller)
     no_parent = await ctl("create", "domain", "a3", "--server", address)
     assert no_parent.exit_code == ExitCode.USAGE
     assert "requires a parent" in no_parent.err
-    ran = await ctl("create", "domain", "a3", "--parent", "region-a", "--kind", "edge_zone", "--server", address)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("create", "domain", "a3", "--parent", "region-a", "--kind", "edge_zone", "--server", address)
+    assert result.exit_code == ExitCode.OK
     (sent,) = controller.requests(domain_pb2.CreateDomainRequest)
     assert (sent.spec.parent, sent.spec.kind) == ("region-a", domain_pb2.DOMAIN_KIND_EDGE_ZONE)
 
@@ -349,18 +349,18 @@ async def test_a_domain_needs_an_id_and_a_parent(serve: Serve, controller: Scrip
     [("policy", "nodes/m0", "node"), ("policy", "domains/a1", "domain"), ("node", "domains/a1", "domain")],
 )
 async def test_resource_name_of_another_kind_is_detected(verb: str, name: str, kind: str) -> None:
-    ran = await ctl("get", verb, name, "--server", "127.0.0.1:1")
-    assert ran.exit_code == ExitCode.USAGE
-    assert f"'{name}' is the name of a {kind}" in ran.err
+    result = await ctl("get", verb, name, "--server", "127.0.0.1:1")
+    assert result.exit_code == ExitCode.USAGE
+    assert f"'{name}' is the name of a {kind}" in result.err
 
 
 async def test_observations_are_listed(serve: Serve, controller: ScriptedController) -> None:
     seen = history_pb2.NodeEvent(aspect="inventory", document={"kernel": "Linux"})
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": seen}]))
-    ran = await ctl("get", "observations", "n1", "--server", await serve(controller))
-    assert "kernel=Linux" in ran.out
-    (asked,) = controller.requests(node_pb2.ListEventsRequest)
-    assert "inventory" in asked.aspects
+    result = await ctl("get", "observations", "n1", "--server", await serve(controller))
+    assert "kernel=Linux" in result.out
+    (request,) = controller.requests(node_pb2.ListEventsRequest)
+    assert "inventory" in request.aspects
 
 
 async def test_durability_timeout_exits_with_code_7(serve: Serve, controller: ScriptedController) -> None:
@@ -381,11 +381,11 @@ async def test_durability_timeout_exits_with_code_7(serve: Serve, controller: Sc
 
 async def test_validate_only_does_not_wait_for_durability(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=WriteReceipt()))
-    ran = await ctl(
+    result = await ctl(
         "set", "node", "n1", "--zone", "north", "--wait-durable", "global", "--dry-run",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
+    assert result.exit_code == ExitCode.OK, result.err
 
 
 def test_every_verb_that_waits_for_durability_reports_a_timeout() -> None:
@@ -396,6 +396,6 @@ def test_every_verb_that_waits_for_durability_reports_a_timeout() -> None:
             else:
                 yield command
 
-    waiting = [each for each in verbs(program) if "durable_at" in {param.name for param in each.params}]
+    waiting = [verb for verb in verbs(program) if "durable_at" in {param.name for param in verb.params}]
     assert len(waiting) > 20
-    assert all(isinstance(each, Verb) for each in waiting)
+    assert all(isinstance(verb, Verb) for verb in waiting)

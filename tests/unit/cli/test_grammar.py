@@ -26,8 +26,8 @@ WITH_ONE_DOMAIN = {
 
 
 def options_of(command: click.Command) -> dict[str, click.Option]:
-    options = [each for each in command.params if isinstance(each, click.Option)]
-    return {name: each for each in options for name in each.opts}
+    options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
+    return {name: option for option in options for name in option.opts}
 
 
 def test_command_count_is_limited() -> None:
@@ -72,7 +72,7 @@ def test_global_options_have_the_same_meaning_in_every_command() -> None:
     shared = options_of(program)
     del shared["--version"]  # Only valid without a command.
     for path, command in COMMANDS.items():
-        names = [name for each in command.params for name in each.opts]
+        names = [name for parameter in command.params for name in parameter.opts]
         assert len(names) == len(set(names)), path
         for name, option in options_of(command).items():
             assert name not in shared or option.callback is shared[name].callback, (path, name)
@@ -80,7 +80,9 @@ def test_global_options_have_the_same_meaning_in_every_command() -> None:
 
 def test_options_of_a_command_have_distinct_parameter_names() -> None:
     assert not [
-        path for path, command in COMMANDS.items() if len({each.name for each in command.params}) < len(command.params)
+        path
+        for path, command in COMMANDS.items()
+        if len({parameter.name for parameter in command.params}) < len(command.params)
     ]
 
 

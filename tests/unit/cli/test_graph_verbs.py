@@ -22,12 +22,12 @@ HOSTILE = 'x"];\n"evil" -> "y\\'
 
 
 def edge(start: str, end: str, kind: str, state: str = "", reason: str = "") -> graph_pb2.Edge:
-    made = graph_pb2.Edge(to=end, type=f"EDGE_TYPE_{kind}")
-    setattr(made, "from", start)
+    edge = graph_pb2.Edge(to=end, type=f"EDGE_TYPE_{kind}")
+    setattr(edge, "from", start)
     if state:
         health = graph_pb2.EdgeHealth(state=f"EDGE_HEALTH_STATE_{state}", reason=reason)
-        made.health.CopyFrom(health)
-    return made
+        edge.health.CopyFrom(health)
+    return edge
 
 
 def answer() -> graph_pb2.GetGraphResponse:
@@ -60,18 +60,18 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
     controller: ScriptedController, serve: Serve
 ) -> None:
     controller.on(graph_pb2.GetGraphRequest, answer())
-    ran = await ctl(
+    result = await ctl(
         "get", "graph", "domains/a1", "--depth", "3", "--type", "signaling", "--kind", "node",
         "--direction", "out", "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
-    lines = ran.out.splitlines()
+    assert result.exit_code == ExitCode.OK
+    lines = result.out.splitlines()
     assert lines[0].startswith("domains/a1  EDGE_ZONE")
     assert sum("nodes/n1" in line for line in lines) == 1
     (signaling,) = (line for line in lines if "signaling" in line)
     assert "DOWN (nodes/n2 is DISCONNECTED) nodes/n2" in signaling
     assert any("nodes/n2" in line and "UNKNOWN" in line for line in lines)
-    assert "as of" in ran.err
+    assert "as of" in result.err
     (request,) = controller.requests(graph_pb2.GetGraphRequest)
     assert (request.root, request.depth) == ("domains/a1", 3)
     assert list(request.edge_types) == [graph_pb2.EDGE_TYPE_SIGNALING]
@@ -82,8 +82,8 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
 async def test_bare_name_resolves_to_a_domain_before_a_node(controller: ScriptedController, serve: Serve) -> None:
     missing = ErrorReply(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
     controller.on(graph_pb2.GetGraphRequest, missing, answer())
-    ran = await ctl("get", "graph", "n1", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("get", "graph", "n1", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
     roots = [request.root for request in controller.requests(graph_pb2.GetGraphRequest)]
     assert roots == ["domains/n1", "nodes/n1"]
 
@@ -97,11 +97,11 @@ async def test_pages_are_joined_up_to_the_limit(controller: ScriptedController, 
     del second.edges[:1]
     second.truncated = True
     controller.on(graph_pb2.GetGraphRequest, first, second)
-    ran = await ctl("get", "graph", "domains/a1", "-o", "json", "--server", await serve(controller))
-    shown = json.loads(ran.out)
+    result = await ctl("get", "graph", "domains/a1", "-o", "json", "--server", await serve(controller))
+    shown = json.loads(result.out)
     assert [v["name"] for v in shown["vertices"]] == ["domains/a1", "nodes/n1", "nodes/n2"]
     assert len(shown["edges"]) == 3
-    assert "the result is truncated" in ran.err
+    assert "the result is truncated" in result.err
     assert controller.requests(graph_pb2.GetGraphRequest)[1].page_token == "t1"
 
 
@@ -127,12 +127,12 @@ def test_dot_strings_are_fully_escaped(text: str) -> None:
 async def test_dot_is_printed_line_by_line(controller: ScriptedController, serve: Serve) -> None:
     controller.on(graph_pb2.GetGraphRequest, answer())
     address = await serve(controller)
-    ran = await ctl("get", "graph", "domains/a1", "--dot", "--server", address)
-    assert ran.out.splitlines() == list(render_dot(answer()))
+    result = await ctl("get", "graph", "domains/a1", "--dot", "--server", address)
+    assert result.out.splitlines() == list(render_dot(answer()))
 
 
-def _step(**said: Any) -> graph_pb2.WatchGraphResponse:
-    return graph_pb2.WatchGraphResponse(**said)
+def _step(**fields: Any) -> graph_pb2.WatchGraphResponse:
+    return graph_pb2.WatchGraphResponse(**fields)
 
 
 def _level(token: str) -> graph_pb2.WatchGraphResponse:
@@ -146,22 +146,22 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
     controller.on(
         graph_pb2.WatchGraphRequest,
         [
-            *(_step(vertex=each) for each in drawn.vertices),
-            *(_step(edge=each) for each in drawn.edges),
+            *(_step(vertex=vertex) for vertex in drawn.vertices),
+            *(_step(edge=edge) for edge in drawn.edges),
             _level("t1"),
             _step(edge=healed),
             _level("t2"),
         ],
         # It does not know the place: all anew, without the second node.
         [
-            *(_step(vertex=each) for each in again.vertices[:2]),
-            *(_step(edge=each) for each in again.edges[:1]),
+            *(_step(vertex=vertex) for vertex in again.vertices[:2]),
+            *(_step(edge=edge) for edge in again.edges[:1]),
             _level("t3"),
         ],
         ErrorReply(grpc.StatusCode.PERMISSION_DENIED),
     )
-    ran = await ctl("get", "graph", "a1", "--watch", "--server", await serve(controller))
-    lines = ran.out.splitlines()
+    result = await ctl("get", "graph", "a1", "--watch", "--server", await serve(controller))
+    lines = result.out.splitlines()
     assert lines[0].startswith("domains/a1  EDGE_ZONE")
     assert [line for line in lines if line[0] in "+-~"] == [
         "~ nodes/n1 → nodes/n2  signaling DOWN → OK",
@@ -170,7 +170,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
         "- nodes/n2  RELAY  UNKNOWN",
     ]
     asked = controller.requests(graph_pb2.WatchGraphRequest)
-    assert [(each.root, each.resume_token) for each in asked] == [
+    assert [(request.root, request.resume_token) for request in asked] == [
         ("domains/a1", ""),
         ("domains/a1", "t2"),
         ("domains/a1", "t3"),
@@ -178,15 +178,15 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
 
 
 async def test_dot_output_cannot_be_watched(controller: ScriptedController, serve: Serve) -> None:
-    ran = await ctl("get", "graph", "--watch", "--dot", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("get", "graph", "--watch", "--dot", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.USAGE
 
 
 async def test_impact_lists_the_affected_vertices(controller: ScriptedController, serve: Serve) -> None:
     impact = graph_impact()
     controller.on(graph_pb2.GetImpactRequest, impact)
-    ran = await ctl("get", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller))
-    assert re.search(r"nodes/n1 +CONTROL +yes +1 +nodes/r1 +0 +2", ran.out)
+    result = await ctl("get", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller))
+    assert re.search(r"nodes/n1 +CONTROL +yes +1 +nodes/r1 +0 +2", result.out)
     (request,) = controller.requests(graph_pb2.GetImpactRequest)
     assert (request.vertex, list(request.edge_types)) == ("nodes/r1", [graph_pb2.EDGE_TYPE_CONTROL])
 
@@ -206,8 +206,8 @@ def graph_impact() -> graph_pb2.GetImpactResponse:
 async def test_paths_are_shown_edge_by_edge(controller: ScriptedController, serve: Serve) -> None:
     way = graph_pb2.Path(edges=[edge("nodes/n1", "nodes/n2", "MEDIA", "OK")])
     controller.on(graph_pb2.FindPathsRequest, graph_pb2.FindPathsResponse(paths=[way]))
-    ran = await ctl("get", "paths", "n1", "n2", "--server", await serve(controller))
-    assert "nodes/n1 → nodes/n2" in ran.out
+    result = await ctl("get", "paths", "n1", "n2", "--server", await serve(controller))
+    assert "nodes/n1 → nodes/n2" in result.out
     (request,) = controller.requests(graph_pb2.FindPathsRequest)
     assert (getattr(request, "from"), request.to) == ("nodes/n1", "nodes/n2")
 
@@ -229,12 +229,12 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
         graph_pb2.CreateRelationshipRequest,
         graph_pb2.CreateRelationshipResponse(relationship=build_relationship(), receipt=RECEIPT),
     )
-    ran = await ctl(
+    result = await ctl(
         "create", "relationship", "nodes/n1", "domains/c1", "--type", "member", "--id", "r1",
         "--tag", "t", "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
-    assert "relationship a1/r1 created" in ran.out
+    assert result.exit_code == ExitCode.OK
+    assert "relationship a1/r1 created" in result.out
     (request,) = controller.requests(graph_pb2.CreateRelationshipRequest)
     assert request.spec == build_relationship().spec
     assert request.relationship_id == "r1"
@@ -247,16 +247,16 @@ async def test_update_mask_lists_the_changed_fields(controller: ScriptedControll
         graph_pb2.UpdateRelationshipResponse(relationship=build_relationship(), receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl("set", "relationship", "a1/r1", "--description", "", "--etag", "e0", "--server", address)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("set", "relationship", "a1/r1", "--description", "", "--etag", "e0", "--server", address)
+    assert result.exit_code == ExitCode.OK
     (request,) = controller.requests(graph_pb2.UpdateRelationshipRequest)
     assert request.relationship.name == "domains/a1/relationships/r1"
     assert list(request.update_mask.paths) == ["spec.description"]
     assert request.relationship.etag == "e0"
-    ran = await ctl("set", "relationship", "a1/r1", "--server", address)
-    assert ran.exit_code == ExitCode.USAGE
-    ran = await ctl("set", "relationship", "r1", "--description", "x", "--server", address)
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("set", "relationship", "a1/r1", "--server", address)
+    assert result.exit_code == ExitCode.USAGE
+    result = await ctl("set", "relationship", "r1", "--description", "x", "--server", address)
+    assert result.exit_code == ExitCode.USAGE
 
 
 async def test_relationships_are_listed_watched_and_deleted(controller: ScriptedController, serve: Serve) -> None:
@@ -273,14 +273,14 @@ async def test_relationships_are_listed_watched_and_deleted(controller: Scripted
     )
     controller.on(graph_pb2.DeleteRelationshipRequest, graph_pb2.DeleteRelationshipResponse(receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl("get", "relationships", "--at", "n1", "--type", "member", "--server", address)
-    assert re.search(r"a1/r1 +n1 +domains/c1 +MEMBER", ran.out)
+    result = await ctl("get", "relationships", "--at", "n1", "--type", "member", "--server", address)
+    assert re.search(r"a1/r1 +n1 +domains/c1 +MEMBER", result.out)
     (request,) = controller.requests(graph_pb2.ListRelationshipsRequest)
     assert (request.vertex, list(request.types)) == ("nodes/n1", [graph_pb2.EDGE_TYPE_MEMBER])
-    ran = await ctl("get", "relationships", "-w", "--server", address)
-    assert re.search("n1 +domains/c1 +MEMBER", ran.out)
-    assert re.search("removed +a1/r1", ran.out)
-    ran = await ctl("delete", "relationship", "a1/r1", "--reason", "gone", "--server", address)
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl("get", "relationships", "-w", "--server", address)
+    assert re.search("n1 +domains/c1 +MEMBER", result.out)
+    assert re.search("removed +a1/r1", result.out)
+    result = await ctl("delete", "relationship", "a1/r1", "--reason", "gone", "--server", address)
+    assert result.exit_code == ExitCode.OK
     (gone,) = controller.requests(graph_pb2.DeleteRelationshipRequest)
     assert (gone.name, gone.reason) == ("domains/a1/relationships/r1", "gone")

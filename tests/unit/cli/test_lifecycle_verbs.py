@@ -34,11 +34,11 @@ def transition_response(phase: str, state: str = "") -> node_pb2.TransitionNodeR
 
 async def test_maintenance_is_entered_with_an_end_time(serve: Serve, controller: ScriptedController) -> None:
     controller.on(node_pb2.TransitionNodeRequest, transition_response("UPDATING", "MAINTENANCE_SCHEDULED"))
-    ran = await ctl(
+    result = await ctl(
         "set", "lifecycle", "n1", "enter-maintenance", "--duration", "4h", "--reason", "new fan",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert "node n1 is UPDATING (MAINTENANCE_SCHEDULED)" in ran.out
+    assert "node n1 is UPDATING (MAINTENANCE_SCHEDULED)" in result.out
     (request,) = controller.requests(node_pb2.TransitionNodeRequest)
     assert request.transition == lifecycle_pb2.LIFECYCLE_TRANSITION_ENTER_MAINTENANCE
     assert (request.name, request.reason) == ("nodes/n1", "new fan")
@@ -67,34 +67,34 @@ async def test_bulk_transition_applies_to_matching_nodes_and_lists_rejections(
 ) -> None:
     nodes = [node_pb2.Node(id=f"n{n}", name=f"nodes/n{n}", domain="a1") for n in (1, 2)]
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
-    refused = ErrorReply(grpc.StatusCode.FAILED_PRECONDITION, "it is retired")
-    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), refused)
+    rejection = ErrorReply(grpc.StatusCode.FAILED_PRECONDITION, "it is retired")
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), rejection)
     address = await serve(controller)
     asked = ("set", "lifecycle", "quarantine", "--filter", "version = 1.4", "--server", address)
     trial = await ctl(*asked, "--dry-run")
     assert "nothing was changed" in trial.err
-    assert all(each.validate_only for each in controller.requests(node_pb2.TransitionNodeRequest))
+    assert all(request.validate_only for request in controller.requests(node_pb2.TransitionNodeRequest))
     controller.calls.clear()
-    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), refused)
-    ran = await ctl(*asked, "-o", "json")
-    assert (ran.exit_code, json.loads(ran.out)["domains"]) == (ExitCode.FAILED, {"a1": 2})
-    assert list(json.loads(ran.out)["rejected"]) == ["n2"]
+    controller.on(node_pb2.TransitionNodeRequest, transition_response("QUARANTINED"), rejection)
+    result = await ctl(*asked, "-o", "json")
+    assert (result.exit_code, json.loads(result.out)["domains"]) == (ExitCode.FAILED, {"a1": 2})
+    assert list(json.loads(result.out)["rejected"]) == ["n2"]
     first, second = controller.requests(node_pb2.TransitionNodeRequest)
     assert (first.name, second.name) == ("nodes/n1", "nodes/n2")
     assert first.request_id != second.request_id
 
 
 async def test_rejection_shows_the_allowed_transitions(serve: Serve, controller: ScriptedController) -> None:
-    refused = ErrorReply(
+    rejection = ErrorReply(
         grpc.StatusCode.FAILED_PRECONDITION,
         "ACTIVATE is not allowed from PROVISIONING",
         "FAILED_PRECONDITION",
         {"state": "PROVISIONING", "legal": "ENROLL, REPLACE_HARDWARE"},
     )
-    controller.on(node_pb2.TransitionNodeRequest, refused)
-    ran = await ctl("set", "lifecycle", "n1", "activate", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.CONFLICT
-    assert "ENROLL, REPLACE_HARDWARE" in ran.err
+    controller.on(node_pb2.TransitionNodeRequest, rejection)
+    result = await ctl("set", "lifecycle", "n1", "activate", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.CONFLICT
+    assert "ENROLL, REPLACE_HARDWARE" in result.err
     unheard = await ctl("set", "lifecycle", "n1", "resurrect", "--server", controller.address)
     assert unheard.exit_code == ExitCode.USAGE
 
@@ -149,7 +149,7 @@ async def test_histories_are_shown_oldest_first(serve: Serve, controller: Script
     assert both.splitlines()[4].split()[:3] == ["10m", "-", "LIVE"]
     assert (await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)).exit_code == 0
     asked = controller.requests(node_pb2.ListEventsRequest)
-    assert [list(each.kinds) for each in asked] == [
+    assert [list(request.kinds) for request in asked] == [
         [history_pb2.EVENT_KIND_PHASE, history_pb2.EVENT_KIND_CONNECTIVITY, history_pb2.EVENT_KIND_LOCAL],
         [history_pb2.EVENT_KIND_CONNECTIVITY],
     ]
@@ -158,7 +158,7 @@ async def test_histories_are_shown_oldest_first(serve: Serve, controller: Script
 
 
 async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controller: ScriptedController) -> None:
-    told = observation_pb2.LocalEvent(
+    event = observation_pb2.LocalEvent(
         event_time=ago(7200),
         program="backup",
         severity=observation_pb2.EVENT_SEVERITY_ERROR,
@@ -166,7 +166,7 @@ async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controll
         text="no space left",
         values={"size_gb": "3"},
     )
-    reply = node_pb2.ListEventsResponse(events=[transition("local_event", told, 5)])
+    reply = node_pb2.ListEventsResponse(events=[transition("local_event", event, 5)])
     controller.on(node_pb2.ListEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
     address = await serve(controller)
@@ -175,8 +175,8 @@ async def test_node_events_are_shown_with_node_timestamps(serve: Serve, controll
     assert shown.split() == [
         "2h", "ERROR", "backup_failed", "no", "space", "left", "size_gb=3", "backup",
     ]  # fmt: skip
-    [asked] = controller.requests(node_pb2.ListEventsRequest)
-    assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
+    [request] = controller.requests(node_pb2.ListEventsRequest)
+    assert request.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
     timeline = (await ctl("describe", "node", "n1", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline
 
@@ -193,10 +193,10 @@ async def test_the_overview_counts_by_mode_phase_and_drift(serve: Serve, control
     reply = domain_pb2.ListDomainsResponse(domains=[domain])
     reply.read_model.pending_node_count = 5
     controller.on(domain_pb2.ListDomainsRequest, reply)
-    ran = await ctl("get", "overview", "region-a", "--server", await serve(controller))
+    result = await ctl("get", "overview", "region-a", "--server", await serve(controller))
     for shown in ("region-a", "AUTONOMOUS", "UNKNOWN 3, LIVE 48", "ACTIVE 51", "1.4.7 40", " 7 ", " 9 "):
-        assert shown in ran.out
-    assert "changes to 5 nodes are not included yet" in ran.err
+        assert shown in result.out
+    assert "changes to 5 nodes are not included yet" in result.err
     (request,) = controller.requests(domain_pb2.ListDomainsRequest)
     assert (request.domain, request.include_subtree) == ("region-a", True)
 
@@ -209,6 +209,6 @@ async def test_node_of_a_disconnected_controller_is_never_shown_as_live(
     )
     node = node_pb2.Node(id="n1", connectivity=known)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[node]))
-    ran = await ctl("get", "nodes", "--server", await serve(controller))
-    assert "unknown 5m (was LIVE)" in ran.out
-    assert "15m" not in ran.out, "when it linked is not when it was last seen"
+    result = await ctl("get", "nodes", "--server", await serve(controller))
+    assert "unknown 5m (was LIVE)" in result.out
+    assert "15m" not in result.out, "when it linked is not when it was last seen"

@@ -71,17 +71,17 @@ def test_invalid_or_empty_selector_is_rejected(text: str) -> None:
 
 
 async def test_limit_applies_after_the_selector(address: str) -> None:
-    ran = await ctl("get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address)
-    assert ran.out.split() == ["domains/z/policies/b", "domains/z/policies/c"]
-    assert "only the first 2" in ran.err
-    ran = await ctl("get", "policies", "-l", "tier", "-o", "json", "--server", address)
-    assert [each["id"] for each in json.loads(ran.out)["policies"]] == ["a"]
+    result = await ctl("get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address)
+    assert result.out.split() == ["domains/z/policies/b", "domains/z/policies/c"]
+    assert "only the first 2" in result.err
+    result = await ctl("get", "policies", "-l", "tier", "-o", "json", "--server", address)
+    assert [policy["id"] for policy in json.loads(result.out)["policies"]] == ["a"]
 
 
 async def test_node_selectors_are_evaluated_server_side(address: str, controller: ScriptedController) -> None:
     selection = ("--filter", "mode = LIVE OR unknown", "-l", "site=harbour")
-    ran = await ctl("get", "nodes", *selection, "-o", "name", "--server", address)
-    assert ran.out.split() == ["nodes/edge-7", "nodes/edge-8"]
+    result = await ctl("get", "nodes", *selection, "-o", "name", "--server", address)
+    assert result.out.split() == ["nodes/edge-7", "nodes/edge-8"]
     (request,) = controller.requests(node_pb2.ListNodesRequest)
     assert request.filter == 'mode = LIVE OR unknown AND (labels."site" = "harbour")'
 
@@ -97,15 +97,15 @@ async def test_wide_and_csv_add_the_labels(address: str) -> None:
 
 
 async def test_watch_shows_resources_entering_and_leaving_the_selection(address: str) -> None:
-    ran = await ctl("get", "policies", "-w", "-l", "site=harbour", "--server", address)
-    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+    result = await ctl("get", "policies", "-w", "-l", "site=harbour", "--server", address)
+    assert [line.split()[:2] for line in result.out.splitlines()] == [
         ["EVENT", "POLICY"],
         ["existing", "z/a"],
         ["changed", "z/b"],
         ["removed", "z/a"],
     ]
-    ran = await ctl("get", "policies", "-w", "-l", "site=harbour", "-o", "json", "--server", address)
-    assert json.loads(ran.out.splitlines()[-1]) == {"deleted": "domains/z/policies/a"}
+    result = await ctl("get", "policies", "-w", "-l", "site=harbour", "-o", "json", "--server", address)
+    assert json.loads(result.out.splitlines()[-1]) == {"deleted": "domains/z/policies/a"}
 
 
 @pytest.mark.parametrize(
@@ -120,9 +120,9 @@ async def test_watch_shows_resources_entering_and_leaving_the_selection(address:
 async def test_unsupported_option_is_rejected_before_any_request(
     address: str, controller: ScriptedController, arguments: tuple[str, ...], reason: str
 ) -> None:
-    ran = await ctl(*arguments, "--server", address)
-    assert (ran.exit_code, controller.calls) == (ExitCode.USAGE, [])
-    assert reason in ran.err
+    result = await ctl(*arguments, "--server", address)
+    assert (result.exit_code, controller.calls) == (ExitCode.USAGE, [])
+    assert reason in result.err
 
 
 async def test_names_are_completed(address: str, controller: ScriptedController) -> None:
@@ -136,7 +136,7 @@ def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch()
     downloads = {"blob", "files", "join-command", "verification-summary"}
     nameless = {*downloads, "events", "history", "move", "observations", "paths", "rotation"}
     for kind, command in load_verbs(verbs.get).items():
-        flags = {flag: each for each in command.params for flag in each.opts}
+        flags = {flag: parameter for parameter in command.params for flag in parameter.opts}
         assert {"-l", "-w"} <= flags.keys(), kind
         formats = getattr(flags["-o"].type, "choices", ())
         assert ("csv" in formats, "name" in formats) == (kind not in downloads, kind not in nameless), kind

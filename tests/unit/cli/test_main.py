@@ -22,16 +22,16 @@ def leaves(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[str, ..
 
 
 async def test_help_lists_every_exit_code() -> None:
-    ran = await ctl("--help")
+    result = await ctl("--help")
     for code in ExitCode:
-        assert f"{code.value:<3}  {code.meaning}" in ran.out
+        assert f"{code.value:<3}  {code.meaning}" in result.out
 
 
 async def test_every_verb_has_help() -> None:
     for path in leaves(program):
-        ran = await ctl(*path, "--help")
-        assert ran.exit_code == ExitCode.OK, path
-        assert "Usage: souverixctl" in ran.out, path
+        result = await ctl(*path, "--help")
+        assert result.exit_code == ExitCode.OK, path
+        assert "Usage: souverixctl" in result.out, path
 
 
 def test_command_list_summaries_match_each_verbs_help() -> None:
@@ -61,24 +61,24 @@ async def test_every_help_page_has_valid_examples() -> None:
         shown = examples(command_at(path))
         assert shown or path == ("completion",)
         for example in shown:
-            ran = await ctl(*shlex.split(example)[1:])
-            if path[:1] == ("config",) and ran.exit_code == ExitCode.OK:
+            result = await ctl(*shlex.split(example)[1:])
+            if path[:1] == ("config",) and result.exit_code == ExitCode.OK:
                 continue  # It needs no server.
-            assert ran.exit_code == ExitCode.USAGE, example
+            assert result.exit_code == ExitCode.USAGE, example
             # It ends where its server, its file or an abbreviated id is missing; wrong usage begins otherwise.
-            assert ran.err.startswith("error: "), ran.err
+            assert result.err.startswith("error: "), result.err
 
 
 async def test_the_examples_of_command_groups_use_existing_options() -> None:
     for path in sorted({leaf[:-1] for leaf in leaves(program)}):
         for example in examples(command_at(path)):
-            ran = await ctl(*shlex.split(example)[1:], "--help")
-            assert ran.exit_code == ExitCode.OK, (example, ran.err)
+            result = await ctl(*shlex.split(example)[1:], "--help")
+            assert result.exit_code == ExitCode.OK, (example, result.err)
 
 
 def test_every_option_documents_its_purpose_and_value() -> None:
     for path in leaves(program):
-        options = [each for each in command_at(path).params if isinstance(each, click.Option)]
+        options = [parameter for parameter in command_at(path).params if isinstance(parameter, click.Option)]
         for option in options:
             assert option.help, (path, option.name)
             if not option.is_flag and not isinstance(option.type, click.Choice):
@@ -90,10 +90,10 @@ def test_every_option_documents_its_purpose_and_value() -> None:
     [(), ("get",), ("bogus",), ("get", "nothing"), ("get", "nodes", "--what"), ("-o", "xml", "get", "nodes")],
 )
 async def test_usage_errors_are_printed_to_stderr(arguments: tuple[str, ...]) -> None:
-    ran = await ctl(*arguments)
-    assert ran.exit_code == ExitCode.USAGE
-    assert ran.out == ""
-    assert "Usage: souverixctl" in ran.err
+    result = await ctl(*arguments)
+    assert result.exit_code == ExitCode.USAGE
+    assert result.out == ""
+    assert "Usage: souverixctl" in result.err
 
 
 async def test_the_version_is_printed() -> None:

@@ -45,14 +45,14 @@ async def test_node_shows_desired_state_actual_state_and_timeline(
     serve: Serve, controller_with_node: ScriptedController
 ) -> None:
     address = await serve(controller_with_node)
-    ran = await ctl("describe", "node", "n1", "--server", address)
+    result = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
         "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
         "agent version", "components.agent.configuration",
         "superseded, unconfirmed", "reported_version=1.4.6", "edge-a1-control",
     ):  # fmt: skip
-        assert shown in ran.out
-    assert "a larger --events" in ran.err
+        assert shown in result.out
+    assert "a larger --events" in result.err
     document = json.loads((await ctl("describe", "node", "n1", "-o", "json", "--server", address)).out)
     assert document["node"]["id"] == "n1"
     assert document["events"][0]["record"]["aspect"] == "actual_state"
@@ -95,24 +95,24 @@ async def test_software_shows_measurement_and_verification_status(serve: Serve, 
     twin.actual_state.components.add(name="web").verification.SetInParent()
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
-    shown = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
-    assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", shown)
-    assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", shown)
-    assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", shown)
-    assert "modem: not measured" in shown
-    assert "provenance" not in shown
+    output = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
+    assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", output)
+    assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", output)
+    assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", output)
+    assert "modem: not measured" in output
+    assert "provenance" not in output
 
 
 async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
-    refusal = ErrorReply(grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT")
+    rejection = ErrorReply(grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT")
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1", domain="edge-a1")])
-    controller.on(node_pb2.ListNodesRequest, refusal, reply)
-    ran = await ctl("get", "nodes", "--current", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
-    assert "n1" in ran.out
-    assert "DESIRED and DRIFT are omitted: policies of global count" in ran.err
+    controller.on(node_pb2.ListNodesRequest, rejection, reply)
+    result = await ctl("get", "nodes", "--current", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK
+    assert "n1" in result.out
+    assert "DESIRED and DRIFT are omitted: policies of global count" in result.err
     masks = [set(request.read_mask.paths) for request in controller.requests(node_pb2.ListNodesRequest)]
     assert masks[0] == set()
     assert {"connectivity", "actual_state"} <= masks[1]
@@ -145,14 +145,14 @@ async def test_events_show_their_domain_after_a_move(serve: Serve, controller_wi
     address = await serve(controller_with_node)
     in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
-    moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
+    moved = [history_pb2.NodeEvent(aspect="placement", domain=domain) for domain in ("a2", "a1")]
     controller_with_node.on(
         node_pb2.ListEventsRequest, node_pb2.ListEventsResponse(events=[{"record": event} for event in moved])
     )
     for verb in (("describe", "node"), ("get", "observations")):
-        ran = await ctl(*verb, "n1", "--server", address)
-        assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)
-        assert re.search(r"a2 +placement", ran.out)
+        result = await ctl(*verb, "n1", "--server", address)
+        assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", result.out)
+        assert re.search(r"a2 +placement", result.out)
 
 
 async def test_active_policy_is_shown_next_to_the_desired_policy(serve: Serve, controller: ScriptedController) -> None:
@@ -179,9 +179,9 @@ async def test_explanation_shows_the_value_from_each_source(serve: Serve, contro
         reply.chain.add().event.document.update({"components": {"app": {"configuration": {"log": log, "port": 80}}}})
     controller.on(node_pb2.ExplainNodeRequest, reply)
     why = ("describe", "node", "n1", "--why", "components.app.configuration.log")
-    ran = await ctl(*why, "--server", await serve(controller))
+    result = await ctl(*why, "--server", await serve(controller))
     for shown in ("configuration.log:\n  files: 3\n", 'log={"files": 3}', "log=null"):
-        assert shown in ran.out
+        assert shown in result.out
 
 
 async def test_explanation_shows_the_events_behind_a_value(serve: Serve, controller: ScriptedController) -> None:
@@ -191,9 +191,9 @@ async def test_explanation_shows_the_events_behind_a_value(serve: Serve, control
     step = reply.chain.add(role=decides, note="taken into service")
     step.event.principal = "user:alice"
     controller.on(node_pb2.ExplainNodeRequest, reply)
-    ran = await ctl("describe", "node", "n1", "--why", "phase", "--server", await serve(controller))
+    result = await ctl("describe", "node", "n1", "--why", "phase", "--server", await serve(controller))
     for shown in ("lifecycle.phase: LIFECYCLE_PHASE_ACTIVE", "decides", "user:alice", "taken into service"):
-        assert shown in ran.out
+        assert shown in result.out
     (request,) = controller.requests(node_pb2.ExplainNodeRequest)
     assert (request.name, request.field) == ("nodes/n1", "phase")
 
@@ -203,11 +203,11 @@ async def test_lists_support_filtering_and_sorting(serve: Serve, controller: Scr
     reply.read_model.pending_node_count = 3
     controller.on(node_pb2.ListNodesRequest, reply)
     address = await serve(controller)
-    ran = await ctl(
+    result = await ctl(
         "get", "nodes", "--subtree", "--filter", "version < 1.4.7", "--order-by", "score desc", "--server", address,
     )  # fmt: skip
-    assert "n1" in ran.out
-    assert "changes to 3 nodes are not included yet, so results may be incomplete" in ran.err
+    assert "n1" in result.out
+    assert "changes to 3 nodes are not included yet, so results may be incomplete" in result.err
     (request,) = controller.requests(node_pb2.ListNodesRequest)
     assert (request.filter, request.order_by) == ("version < 1.4.7", "score desc")
     assert request.include_subtree
@@ -220,8 +220,8 @@ async def test_grouped_counts_include_others_and_total_rows(serve: Serve, contro
         total=node_pb2.NodeCounts(node_count=8, drifting_node_count=2),
     )
     controller.on(node_pb2.CountNodesRequest, reply)
-    ran = await ctl("get", "nodes", "--count-by", "version", "--limit", "1", "--server", await serve(controller))
-    assert re.findall(r"^\S+ +\d+ +\d+", ran.out, re.MULTILINE) == [
+    result = await ctl("get", "nodes", "--count-by", "version", "--limit", "1", "--server", await serve(controller))
+    assert re.findall(r"^\S+ +\d+ +\d+", result.out, re.MULTILINE) == [
         "1.4.7     5      0", "(others)  3      2", "(all)     8      2",
     ]  # fmt: skip
     (request,) = controller.requests(node_pb2.CountNodesRequest)

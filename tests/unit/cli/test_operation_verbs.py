@@ -87,7 +87,7 @@ async def test_restoring_a_policy_that_affects_many_nodes_requires_confirmation(
     of_node = conflict_pb2.Conflict(domain="a1", resource="nodes/n1", aspect="desired_state")
     controller.on(
         conflict_pb2.GetConflictRequest,
-        *(conflict_pb2.GetConflictResponse(conflict=each) for each in (of_node, conflict())),
+        *(conflict_pb2.GetConflictResponse(conflict=conflict) for conflict in (of_node, conflict())),
     )
     controller.on(
         node_pb2.CountNodesRequest, node_pb2.CountNodesResponse(total={"node_count": 11}, as_of_time={"seconds": 1})
@@ -122,7 +122,7 @@ READING = audit_pb2.VerifyAuditResponse(progress=audit_pb2.VerifyProgress(commit
 
 
 @pytest.mark.parametrize(
-    ("steps", "exit_code", "said"),
+    ("steps", "exit_code", "expected_text"),
     [
         ([READING, verdict(intact=True), summary(streams=1, events=7)], 0, "0 corrupt"),
         ([verdict(error="hash at 3"), summary(streams=1, corrupt_streams=1)], 8, "hash at 3"),
@@ -132,13 +132,17 @@ READING = audit_pb2.VerifyAuditResponse(progress=audit_pb2.VerifyProgress(commit
     ],
 )
 async def test_verify_exit_code_reflects_log_integrity(
-    serve: Serve, controller: ScriptedController, steps: list[audit_pb2.VerifyAuditResponse], exit_code: int, said: str
+    serve: Serve,
+    controller: ScriptedController,
+    steps: list[audit_pb2.VerifyAuditResponse],
+    exit_code: int,
+    expected_text: str,
 ) -> None:
     controller.on(audit_pb2.VerifyAuditRequest, steps)
     address = await serve(controller)
-    ran = await ctl("audit", "verify", "--all-lanes", "--server", address)
-    assert ran.exit_code == exit_code
-    assert said in ran.out + ran.err
+    result = await ctl("audit", "verify", "--all-lanes", "--server", address)
+    assert result.exit_code == exit_code
+    assert expected_text in result.out + result.err
     as_json = await ctl("audit", "verify", "-o", "json", "--server", address)
     assert as_json.exit_code == exit_code
     assert set(json.loads(as_json.out)) <= {"streams", "summary"}
@@ -157,9 +161,9 @@ async def test_audit_entries_are_listed_with_their_outcome(serve: Serve, control
     entry = audit_pb2.AuditEntry(controller="a1-control", sequence=3, record=record)
     controller.on(audit_pb2.ListAuditEntriesRequest, audit_pb2.ListAuditEntriesResponse(entries=[entry]))
     address = await serve(controller)
-    ran = await ctl("get", "audit", "--outcome", "denied", "--by", "user:eve", "--server", address)
+    result = await ctl("get", "audit", "--outcome", "denied", "--by", "user:eve", "--server", address)
     for part in ("PolicyService/UpdatePolicy", "DENIED", "NOT_MASTER_OF_RECORD (x12)"):
-        assert part in ran.out
+        assert part in result.out
     (sent,) = controller.requests(audit_pb2.ListAuditEntriesRequest)
     assert (sent.outcome, sent.principal) == (audit_pb2.AUDIT_OUTCOME_DENIED, "user:eve")
 
@@ -225,8 +229,8 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
 ) -> None:
     script_federation(controller)
     address = await serve(controller)
-    ran = await ctl("federation", "status", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("federation", "status", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     for part in (
         "└── a1  LOCAL  master-of-record a1-control  term 1.3.2",
         "being transferred to region-a-control",
@@ -240,8 +244,8 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "history of a1: retention hold",
         "history of al (not in the domain tree): retention hold",
     ):
-        assert part in ran.out
-    assert max(map(len, ran.out.splitlines())) <= 80
+        assert part in result.out
+    assert max(map(len, result.out.splitlines())) <= 80
     as_json = await ctl("federation", "status", "-o", "json", "--server", address)
     assert set(json.loads(as_json.out)) == {"status", "availability", "topology", "peers"}
 
@@ -274,9 +278,9 @@ async def test_the_lag_of_a_domain_is_listed_over_time(serve: Serve, controller:
     first, second = shown.out.splitlines()[1:]
     assert first.split() == ["2027-01-15T08:00:00Z", "3.75h", "120"]
     assert second.split() == ["2027-01-15T08:01:00Z", "-", "-"]
-    (asked,) = controller.requests(domain_pb2.GetDomainLagRequest)
-    assert asked.domain == "a1"
-    assert 0 <= time.time() - 7 * 86400 - asked.start_time.seconds < 60
+    (request,) = controller.requests(domain_pb2.GetDomainLagRequest)
+    assert request.domain == "a1"
+    assert 0 <= time.time() - 7 * 86400 - request.start_time.seconds < 60
 
 
 async def test_sync_now_succeeds_only_when_in_sync(serve: Serve, controller: ScriptedController) -> None:
@@ -326,8 +330,8 @@ async def test_a_forced_transfer_needs_a_reason(serve: Serve, controller: Script
     )
     address = await serve(controller)
     arguments = ("federation", "transfer-authority", "a1", "--to", "m2", "--force", "--server", address)
-    refused = await ctl(*arguments)
-    assert refused.exit_code == ExitCode.USAGE
+    rejection = await ctl(*arguments)
+    assert rejection.exit_code == ExitCode.USAGE
     assert controller.calls == []
     assert (await ctl(*arguments, "--reason", "site lost")).exit_code == ExitCode.OK
     (sent,) = controller.requests(domain_pb2.TransferAuthorityRequest)
@@ -342,8 +346,8 @@ async def test_autonomy_and_sync_are_each_replaced_as_a_whole(serve: Serve, cont
     for wrong in ((), ("--sync-frequency", "1m"), ("--autonomy", "policies,all")):
         assert (await ctl(*command, *wrong)).exit_code == ExitCode.USAGE
     for right in (("--autonomy", "none"), ("--sync", "periodic", "--sync-frequency", "1m")):
-        ran = await ctl(*command, *right)
-        assert (ran.exit_code, "etag of-the-authority" in ran.out) == (ExitCode.OK, True)
+        result = await ctl(*command, *right)
+        assert (result.exit_code, "etag of-the-authority" in result.out) == (ExitCode.OK, True)
     none, periodic = controller.requests(domain_pb2.ChangeAuthorityRequest)
     assert (none.HasField("autonomy"), none.HasField("sync")) == (True, False)
     assert none.autonomy == authority_pb2.Autonomy()
@@ -354,7 +358,7 @@ async def test_register_child_sends_its_options_and_reports_a_repeat(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     written = WriteReceipt(domain="region-a", positions=[{"sequence": 1}])
-    replies = (domain_pb2.RegisterChildResponse(receipt=each) for each in (written, RECEIPT))
+    replies = (domain_pb2.RegisterChildResponse(receipt=receipt) for receipt in (written, RECEIPT))
     controller.on(domain_pb2.RegisterChildRequest, *replies)
     ca, ca_file = CertificateTree(tmp_path).authorities["region-a"], tmp_path / "ca.pem"
     ca_file.write_bytes(to_pem(ca.certificates))

@@ -22,25 +22,25 @@ from tests.unit.cli.scripted import ctl
 
 
 async def test_table_shows_ages_flags_and_freshness(address: str) -> None:
-    ran = await ctl("get", "nodes", "--server", address)
-    assert ran.exit_code == ExitCode.OK
-    header, first, second, _ = ran.out.splitlines()
+    result = await ctl("get", "nodes", "--server", address)
+    assert result.exit_code == ExitCode.OK
+    header, first, second, _ = result.out.splitlines()
     assert header.split()[:3] == ["ID", "DOMAIN", "MODE"]
     assert "LIVE" in first
     assert "17h" in first
     assert "unconfirmed conflict: desired_state" in second
-    assert "as of 3m ago" in ran.err
+    assert "as of 3m ago" in result.err
 
 
 async def test_piped_output_has_no_colours_and_no_trailing_spaces(address: str) -> None:
-    ran = await ctl("get", "nodes", "--server", address)
-    assert "\x1b" not in ran.out + ran.err
-    assert all(line == line.rstrip() for line in ran.out.splitlines())
+    result = await ctl("get", "nodes", "--server", address)
+    assert "\x1b" not in result.out + result.err
+    assert all(line == line.rstrip() for line in result.out.splitlines())
 
 
 async def test_json_output_uses_the_protobuf_json_mapping(address: str) -> None:
-    ran = await ctl("get", "nodes", "--server", address, "-o", "json")
-    reply = json.loads(ran.out)
+    result = await ctl("get", "nodes", "--server", address, "-o", "json")
+    reply = json.loads(result.out)
     assert set(reply) == {"nodes", "asOfTime"}
     assert reply["nodes"][1]["conflictedAspects"] == ["desired_state"]
     assert reply["nodes"][0]["connectivity"]["link"]["mode"] == "CONNECTIVITY_MODE_LIVE"
@@ -55,15 +55,15 @@ async def test_yaml_and_json_contain_the_same_data(address: str) -> None:
 
 @pytest.mark.parametrize("format", ["table", "json", "yaml"])
 async def test_fleet_data_cannot_inject_terminal_control_sequences(address: str, format: str) -> None:
-    ran = await ctl("get", "nodes", "--server", address, "-o", format)
-    assert "n\\x1b[31m" in ran.out or "n\\u001b[31m" in ran.out or "n\\e[31m" in ran.out
-    assert not {"\x1b", "\x9b"} & set(ran.out)
+    result = await ctl("get", "nodes", "--server", address, "-o", format)
+    assert "n\\x1b[31m" in result.out or "n\\u001b[31m" in result.out or "n\\e[31m" in result.out
+    assert not {"\x1b", "\x9b"} & set(result.out)
 
 
 async def test_forced_colours_do_not_reach_a_pipe(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
-    ran = await ctl("get", "nodes", "--server", address)
-    assert "\x1b" not in ran.out
+    result = await ctl("get", "nodes", "--server", address)
+    assert "\x1b" not in result.out
 
 
 def test_describe_shows_age_exact_time_and_short_enum_names() -> None:

@@ -29,11 +29,11 @@ async def test_chain_is_issued_from_the_root_to_a_controller(workdir: Path) -> N
     credentials = TrustFiles.in_directory(workdir / "tls").read()
     assert str(credentials.identity) == "spiffe://fleet.example/region-a/controller/region-a-control"
     assert credentials.path == ("global", "region-a")
-    ran = await pki("inspect", "tls", "-o", "json")
-    leaf = json.loads(ran.out)["certificates"][0]
+    result = await pki("inspect", "tls", "-o", "json")
+    leaf = json.loads(result.out)["certificates"][0]
     name = "region-a.global.fleet.example"
     assert leaf["serves"] == [name, f"_nodes.{name}", "127.0.0.1"]
-    assert "is valid and chains" in ran.err
+    assert "is valid and chains" in result.err
 
 
 async def test_certificate_is_issued_without_transferring_the_key(workdir: Path) -> None:
@@ -66,9 +66,9 @@ async def test_files_are_not_overwritten_by_default(workdir: Path) -> None:
         ("init", "--trust-domain", "x.example", "--passphrase-file", "secret", "--out", "root"),
         ("issue-ca", "region-b", "--ca-dir", "ca-global", "--out", "ca-region-a"),
     ):
-        ran = await ctl("pki", *arguments)
-        assert ran.exit_code == ExitCode.CONFLICT
-        assert "will not be overwritten" in ran.err
+        result = await ctl("pki", *arguments)
+        assert result.exit_code == ExitCode.CONFLICT
+        assert "will not be overwritten" in result.err
     assert (workdir / "alice/identity.pem").read_bytes() == before
     await pki(*issue, "--replace")
     assert (workdir / "alice/identity.pem").read_bytes() != before
@@ -95,7 +95,7 @@ async def test_renewal_during_root_rotation_trusts_both_roots(workdir: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected_text"),
     [
         (("issue", "user", "al ice", "--ca-dir", "ca-region-a", "--out", "new"), "invalid name"),
         (("issue", "user", "a", "--ca-dir", "missing", "--out", "new"), "failed to read"),
@@ -107,32 +107,32 @@ async def test_renewal_during_root_rotation_trusts_both_roots(workdir: Path) -> 
     ],
 )
 async def test_failed_creation_reports_the_reason_and_leaves_no_files(
-    workdir: Path, arguments: tuple[str, ...], said: str
+    workdir: Path, arguments: tuple[str, ...], expected_text: str
 ) -> None:
     await ceremony()
     (workdir / "short").write_text("short")
-    ran = await ctl("pki", *arguments)
-    assert ran.exit_code == ExitCode.USAGE
-    assert said in ran.err
+    result = await ctl("pki", *arguments)
+    assert result.exit_code == ExitCode.USAGE
+    assert expected_text in result.err
     assert not (workdir / "new").exists()
 
 
 async def test_wrong_passphrase_is_rejected(workdir: Path) -> None:
     await ceremony()
     (workdir / "guess").write_text("another passphrase")
-    ran = await ctl(
+    result = await ctl(
         *("pki", "issue-ca", "region-b", "--ca-dir", "root"), *("--passphrase-file", "guess", "--out", "new")
     )
-    assert ran.exit_code == ExitCode.USAGE
-    assert "wrong passphrase" in ran.err
+    assert result.exit_code == ExitCode.USAGE
+    assert "wrong passphrase" in result.err
 
 
 async def test_invalid_chain_has_a_distinct_exit_code(workdir: Path) -> None:
     await ceremony()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki("init", "--trust-domain", "fleet.example", "--passphrase-file", "secret", "--out", "other")
-    ran = await ctl("pki", "inspect", "alice", "--roots", "other/roots.pem")
-    assert ran.exit_code == ExitCode.NOT_INTACT
+    result = await ctl("pki", "inspect", "alice", "--roots", "other/roots.pem")
+    assert result.exit_code == ExitCode.NOT_INTACT
     (workdir / "alice/roots.pem").unlink()
-    ran = await pki("inspect", "alice")
-    assert "the chain was not verified" in ran.err
+    result = await pki("inspect", "alice")
+    assert "the chain was not verified" in result.err

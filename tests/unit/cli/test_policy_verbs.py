@@ -21,8 +21,8 @@ async def test_set_policy_preserves_unspecified_fields(serve: Serve, controller:
     controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
     controller.on(policy_pb2.UpdatePolicyRequest, policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT))
     address = await serve(controller)
-    ran = await ctl("set", "policy", "a1/p1", "--priority", "2", "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("set", "policy", "a1/p1", "--priority", "2", "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert sent.policy.name == "domains/a1/policies/p1"
     assert MessageToDict(sent.policy.spec) == {"priority": 2}
@@ -48,8 +48,8 @@ async def test_output_of_get_can_be_edited_and_passed_to_set(
     printed = await ctl("get", "policy", "a1/p1", "-o", "yaml", "--server", address)
     file = tmp_path / "p1.yaml"
     file.write_text(printed.out)
-    ran = await ctl("set", "policy", "a1/p1", "-f", str(file), "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("set", "policy", "a1/p1", "-f", str(file), "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
     assert sent.policy.spec == held.spec
     assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec"], "e1")
@@ -58,12 +58,12 @@ async def test_output_of_get_can_be_edited_and_passed_to_set(
 async def test_ancestor_domain_policies_are_mentioned(serve: Serve, controller: ScriptedController) -> None:
     reply = policy_pb2.ListPoliciesResponse(inherited_from=["global", "region-a"])
     controller.on(policy_pb2.ListPoliciesRequest, reply)
-    ran = await ctl("get", "policies", "--domain", "a1", "--server", await serve(controller))
-    assert "policies may also be inherited from ancestor domains; see --domain global, region-a" in ran.err
+    result = await ctl("get", "policies", "--domain", "a1", "--server", await serve(controller))
+    assert "policies may also be inherited from ancestor domains; see --domain global, region-a" in result.err
 
 
 @pytest.mark.parametrize("name", ["p1", "a/b/c", "/p1", "a1/", "domains/a1/p/p1"])
 async def test_invalid_policy_name_is_rejected(name: str) -> None:
-    ran = await ctl("get", "policy", name, "--server", "127.0.0.1:1")
-    assert ran.exit_code == ExitCode.USAGE
-    assert "DOMAIN/ID" in ran.err
+    result = await ctl("get", "policy", name, "--server", "127.0.0.1:1")
+    assert result.exit_code == ExitCode.USAGE
+    assert "DOMAIN/ID" in result.err

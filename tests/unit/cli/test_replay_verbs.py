@@ -32,14 +32,16 @@ def running_reconnect() -> reconnect_pb2.Reconnect:
 
 
 async def test_reconnects_are_shown_with_their_progress(serve: Serve, controller: ScriptedController) -> None:
-    refused = reconnect_pb2.Reconnect(node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN")
-    reply = node_pb2.ListReconnectsResponse(reconnects=[running_reconnect(), refused], deferred_nodes=7)
+    rejection = reconnect_pb2.Reconnect(node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN")
+    reply = node_pb2.ListReconnectsResponse(reconnects=[running_reconnect(), rejection], deferred_nodes=7)
     controller.on(node_pb2.ListReconnectsRequest, reply)
-    ran = await ctl("get", "reconnects", "--domain", "edge-zone-a1", "--subtree", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK
+    result = await ctl(
+        "get", "reconnects", "--domain", "edge-zone-a1", "--subtree", "--server", await serve(controller)
+    )
+    assert result.exit_code == ExitCode.OK
     for shown in ("REPLAYING", "50", "200", "25 %", "25/s", "QUARANTINED", "CHAIN_BROKEN"):
-        assert shown in ran.out
-    assert "7 more nodes wait" in ran.err
+        assert shown in result.out
+    assert "7 more nodes wait" in result.err
     (request,) = controller.requests(node_pb2.ListReconnectsRequest)
     assert (request.domain, request.node) == ("edge-zone-a1", "")
 
@@ -56,12 +58,12 @@ async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
         node_pb2.ListReconnectsResponse(reconnects=[below], next_page_token="more"),
         node_pb2.ListReconnectsResponse(reconnects=own),
     )
-    ran = await ctl(
+    result = await ctl(
         "get", "reconnects", "--domain", "a", "--no-subtree", "--limit", "1", "-o", "name",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.out.split() == ["n2"]
-    assert "only the first 1" in ran.err
+    assert result.out.split() == ["n2"]
+    assert "only the first 1" in result.err
 
 
 async def test_reconnects_can_be_watched(
@@ -72,9 +74,9 @@ async def test_reconnects_can_be_watched(
     monkeypatch.setattr(reconnects, "POLL_INTERVAL_S", 0)
     first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running_reconnect(), done))
     controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
-    ran = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.NOT_FOUND
-    lines = [line.split() for line in ran.out.splitlines()[1:]]
+    result = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))
+    assert result.exit_code == ExitCode.NOT_FOUND
+    lines = [line.split() for line in result.out.splitlines()[1:]]
     assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
 
 
@@ -82,9 +84,9 @@ async def test_agent_key_is_deleted_with_a_reason(serve: Serve, controller: Scri
     reply = node_pb2.ResetAgentKeyResponse(node=node_pb2.Node(id="n1", etag="e2"))
     controller.on(node_pb2.ResetAgentKeyRequest, reply)
     address = await serve(controller)
-    ran = await ctl("delete", "agent-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address)
-    assert ran.exit_code == ExitCode.OK
-    assert json.loads(ran.out)["node"]["id"] == "n1"
+    result = await ctl("delete", "agent-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address)
+    assert result.exit_code == ExitCode.OK
+    assert json.loads(result.out)["node"]["id"] == "n1"
     (request,) = controller.requests(node_pb2.ResetAgentKeyRequest)
     assert (request.name, request.reason) == ("nodes/n1", "disk lost")
     assert request.request_id

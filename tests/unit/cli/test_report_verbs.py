@@ -34,17 +34,17 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
     nodes = node("n2", "a1", 99, 1), node("n1", "a1", 1, 0, 9), node("n3", "a2", 0, 0, 10)
     controller.on(availability_pb2.ReportAvailabilityRequest, [*nodes, summary(nodes=3, incomplete_nodes=2)])
     path = tmp_path / "out.csv"
-    ran = await ctl(
+    result = await ctl(
         "get", "availability", "--month", "2025-12", "--domain", "region-a", "--subtree", "--out", str(path),
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK
+    assert result.exit_code == ExitCode.OK
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
     assert (request.domain, request.include_subtree) == ("region-a", True)
     assert request.start_time.ToJsonString() == "2025-12-01T00:00:00Z"
     assert request.end_time.ToJsonString() == "2026-01-01T00:00:00Z"
-    assert "99.009 %" in ran.out
-    assert "2 nodes" in ran.err
+    assert "99.009 %" in result.out
+    assert "2 nodes" in result.err
     with path.open(newline="") as file:
         rows = [tuple(row.values()) for row in csv.DictReader(file)]
     assert rows == [
@@ -56,21 +56,21 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
 
 async def test_default_month_is_shown(serve: Serve, controller: ScriptedController) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [summary()])
-    ran = await ctl("get", "availability", "--server", await serve(controller))
+    result = await ctl("get", "availability", "--server", await serve(controller))
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
-    assert f"showing {request.start_time.ToDatetime():%Y-%m}," in ran.err
+    assert f"showing {request.start_time.ToDatetime():%Y-%m}," in result.err
 
 
 async def test_interrupted_report_leaves_no_file(serve: Serve, controller: ScriptedController, tmp_path: Path) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [node("n1", "a1", 1, 0)])
     path = tmp_path / "out.csv"
-    ran = await ctl("get", "availability", "--out", str(path), "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
+    result = await ctl("get", "availability", "--out", str(path), "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
     assert not path.exists()
 
 
 @pytest.mark.parametrize("month", ["november", "2026-13", "9999-01"])
 async def test_invalid_or_future_month_is_rejected(serve: Serve, controller: ScriptedController, month: str) -> None:
-    ran = await ctl("get", "availability", "--month", month, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.USAGE
-    assert month in ran.err
+    result = await ctl("get", "availability", "--month", month, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.USAGE
+    assert month in result.err

@@ -17,12 +17,12 @@ async def test_role_binding_update_changes_only_the_specified_fields(
 ) -> None:
     reply = access_pb2.UpdateRoleBindingResponse(receipt=RECEIPT)
     controller.on(access_pb2.UpdateRoleBindingRequest, reply)
-    ran = await ctl(
+    result = await ctl(
         "set", "role-binding", "a1/b1", "--role", "domain-admin", "--member", "user:alice", "--member", "user:bob",
         "--server", await serve(controller),
     )  # fmt: skip
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.startswith("role binding a1/b1 changed")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.startswith("role binding a1/b1 changed")
     (request,) = controller.requests(access_pb2.UpdateRoleBindingRequest)
     assert request.binding == access_pb2.RoleBinding(
         name="domains/a1/bindings/b1",
@@ -44,8 +44,8 @@ async def test_singleton_resource_is_identified_by_its_domain(
     file = tmp_path / "policy.yaml"
     file.write_text(printed.out)
     for change in (("-f", str(file)), ("--gate", "enforce")):
-        ran = await ctl("set", "supply-policy", "a1", *change, "--server", address)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await ctl("set", "supply-policy", "a1", *change, "--server", address)
+        assert result.exit_code == ExitCode.OK, result.err
     whole, part = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
     assert (whole.policy, list(whole.update_mask.paths)) == (held, ["spec"])
     assert part.policy.spec.enforcement == artifact_pb2.ENFORCEMENT_MODE_ENFORCE

@@ -69,8 +69,8 @@ async def test_control_request_identifies_its_policy_or_job(
     script(controller)
     history = policy_pb2.ListPolicyRevisionsResponse(revisions=[{"id": "2-ab"}, {"id": "1-cd"}])
     controller.on(policy_pb2.ListPolicyRevisionsRequest, history)
-    ran = await ctl("rollout", *command.split(), "--request-id", "x", "--server", await serve(controller))
-    assert ran.exit_code == 0, ran.err
+    result = await ctl("rollout", *command.split(), "--request-id", "x", "--server", await serve(controller))
+    assert result.exit_code == 0, result.err
     sent = controller.requests(rollout_pb2.ControlRolloutRequest)[-1]
     assert MessageToDict(sent) == {"name": NAME, "requestId": "x"} | fields
 
@@ -80,9 +80,9 @@ async def test_abort_reports_when_it_only_pauses(
     serve: Serve, controller: ScriptedController, stable: str, outcome: str
 ) -> None:
     script(controller, stable_revision=stable)
-    ran = await ctl("rollout", "abort", "a/r", "--server", await serve(controller))
-    assert f"rollout a/r {outcome}" in ran.out
-    assert ("rollout undo a/r" in ran.err) == (outcome != "aborted")
+    result = await ctl("rollout", "abort", "a/r", "--server", await serve(controller))
+    assert f"rollout a/r {outcome}" in result.out
+    assert ("rollout undo a/r" in result.err) == (outcome != "aborted")
 
 
 async def test_undo_specifies_the_revision_to_restore(serve: Serve, controller: ScriptedController) -> None:
@@ -101,8 +101,8 @@ async def test_status_reports_that_an_unstaged_policy_is_not_tracked(
     serve: Serve, controller: ScriptedController, strategy: Any
 ) -> None:
     script(controller, state="ROLLOUT_STATE_COMPLETED", strategy=strategy)
-    ran = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
-    assert ("get drift" in ran.err) == (strategy is None)
+    result = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
+    assert ("get drift" in result.err) == (strategy is None)
 
 
 async def test_job_accepts_the_strategy_options(serve: Serve, controller: ScriptedController) -> None:
@@ -150,18 +150,18 @@ async def test_status_counts_excluded_nodes_and_watch_exits_on_pause(
     paused = Rollout(name=NAME, state="ROLLOUT_STATE_PAUSED")
     steps: list[Any] = [rollout_pb2.WatchRolloutsResponse(changed=paused), NoReply()]
     controller.on(rollout_pb2.WatchRolloutsRequest, steps)
-    ran = await ctl("rollout", "status", "a/r", "--watch", "--server", await serve(controller))
-    assert all(each in ran.out for each in ("OVERRIDDEN", " 99%", "PAUSED"))
-    assert "updated: 199/200; 1 overridden" in ran.err
-    assert ran.exit_code == ExitCode.STOPPED
+    result = await ctl("rollout", "status", "a/r", "--watch", "--server", await serve(controller))
+    assert all(text in result.out for text in ("OVERRIDDEN", " 99%", "PAUSED"))
+    assert "updated: 199/200; 1 overridden" in result.err
+    assert result.exit_code == ExitCode.STOPPED
 
 
 async def test_status_does_not_count_updates_in_progress_as_failures(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script(controller, waves=[{"updating": 1, "soaking": 1}], used=2, budget=10)
-    ran = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
-    assert "updated: 0/2; 2 unavailable (limit 10)" in ran.err
+    result = await ctl("rollout", "status", "a/r", "--server", await serve(controller))
+    assert "updated: 0/2; 2 unavailable (limit 10)" in result.err
 
 
 def test_unreachable_domain_is_labeled_as_last_known_status() -> None:
@@ -176,9 +176,9 @@ async def test_plan_shows_vulnerabilities_and_feed_age(serve: Serve, controller:
     change.fixed.count = 4
     change.fixed.worst.add(id="CVE-2026-1", severity="VULNERABILITY_SEVERITY_HIGH")
     controller.on(policy_pb2.PreviewPolicyRequest, plan)
-    ran = await ctl("create", "policy", "a/r", "--dry-run", "--server", await serve(controller))
-    assert "web from 1 to 2 on 3 nodes, based on advisories up to 2026-01-02:" in ran.out
-    assert "fixes CVE-2026-1 (high) and 3 more" in ran.out
+    result = await ctl("create", "policy", "a/r", "--dry-run", "--server", await serve(controller))
+    assert "web from 1 to 2 on 3 nodes, based on advisories up to 2026-01-02:" in result.out
+    assert "fixes CVE-2026-1 (high) and 3 more" in result.out
 
 
 async def test_severity_limit_is_set_and_removed_independently(serve: Serve, controller: ScriptedController) -> None:
@@ -191,8 +191,8 @@ async def test_severity_limit_is_set_and_removed_independently(serve: Serve, con
     await ctl(*command, "--severity-limit", "high")
     await ctl(*command, "--unset", "severity-limit")
     sent = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
-    assert [each.update_mask.paths for each in sent] == [["spec.severity_limit"]] * 2
-    assert [each.policy.spec.severity_limit for each in sent] == [supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH, 0]
+    assert [request.update_mask.paths for request in sent] == [["spec.severity_limit"]] * 2
+    assert [request.policy.spec.severity_limit for request in sent] == [supply_chain_pb2.VULNERABILITY_SEVERITY_HIGH, 0]
 
 
 async def test_a_list_shows_the_revision_and_its_versions(serve: Serve, controller: ScriptedController) -> None:

@@ -51,11 +51,11 @@ async def succession(old: int, new: int, out: str, *options: str) -> CliResult:
 
 
 async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(roots: list[Ed25519Signer]) -> None:
-    ran = await succession(0, 1, "once.bin")
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.strip() == roots[1].public_key.hex()
-    ran = await succession(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
-    assert json.loads(ran.out)["rootPublicKey"] == roots[2].public_key.hex()
+    result = await succession(0, 1, "once.bin")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.strip() == roots[1].public_key.hex()
+    result = await succession(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
+    assert json.loads(result.out)["rootPublicKey"] == roots[2].public_key.hex()
     chain = read_chain(content("twice.bin"))
     assert root_keys_in_chain(chain.successions) == [root.public_key for root in roots]
 
@@ -78,24 +78,24 @@ async def test_encrypted_key_prompts_for_its_passphrase(
     key, passphrase = SigningKey.generate(), b"correct horse battery"
     put("root-3.pem", to_pem(key, passphrase))
     monkeypatch.setattr("click.prompt", lambda *_, **__: passphrase.decode())
-    ran = await succession(0, 3, "out.bin")
-    assert ran.out.strip() == key.public_key().public_bytes_raw().hex()
+    result = await succession(0, 3, "out.bin")
+    assert result.out.strip() == key.public_key().public_bytes_raw().hex()
 
 
 async def test_a_chain_is_verified_without_a_controller(roots: list[Ed25519Signer]) -> None:
     await succession(0, 1, "once.bin")
     for root in roots[:2]:
-        ran = await ctl("pki", "root", "verify", "once.bin", "--root-key", root.public_key.hex())
-        assert ran.exit_code == ExitCode.OK
-    assert "signed the bootstrap record" in ran.out
-    ran = await ctl("pki", "root", "verify", "once.bin", "--root-key", roots[2].public_key.hex())
-    assert ran.exit_code == ExitCode.NOT_INTACT
+        result = await ctl("pki", "root", "verify", "once.bin", "--root-key", root.public_key.hex())
+        assert result.exit_code == ExitCode.OK
+    assert "signed the bootstrap record" in result.out
+    result = await ctl("pki", "root", "verify", "once.bin", "--root-key", roots[2].public_key.hex())
+    assert result.exit_code == ExitCode.NOT_INTACT
     data = bytearray(content("once.bin"))
     data[-1] ^= 1
     put("forged.bin", bytes(data))
-    ran = await ctl("pki", "root", "verify", "forged.bin")
-    assert ran.exit_code == ExitCode.NOT_INTACT
-    assert "ROOT_SUCCESSION_SIGNATURE_INVALID" in ran.err
+    result = await ctl("pki", "root", "verify", "forged.bin")
+    assert result.exit_code == ExitCode.NOT_INTACT
+    assert "ROOT_SUCCESSION_SIGNATURE_INVALID" in result.err
 
 
 async def test_a_chain_is_published_as_a_whole(
@@ -106,14 +106,14 @@ async def test_a_chain_is_published_as_a_whole(
     reply = signing_key_pb2.PublishRootChainResponse(published_count=1, receipt=receipt)
     controller.on(signing_key_pb2.PublishRootChainRequest, reply)
     address = await serve(controller)
-    ran = await ctl("pki", "root", "publish", "once.bin", "--server", address)
-    assert ran.exit_code == ExitCode.OK
-    assert "1 new root published" in ran.out
+    result = await ctl("pki", "root", "publish", "once.bin", "--server", address)
+    assert result.exit_code == ExitCode.OK
+    assert "1 new root published" in result.out
     (request,) = controller.requests(signing_key_pb2.PublishRootChainRequest)
     assert request.chain == read_chain(content("once.bin"))
     assert request.request_id
-    ran = await ctl("pki", "root", "publish", "genesis.bin", "--server", address)
-    assert ran.exit_code == ExitCode.USAGE
+    result = await ctl("pki", "root", "publish", "genesis.bin", "--server", address)
+    assert result.exit_code == ExitCode.USAGE
     assert len(controller.requests(signing_key_pb2.PublishRootChainRequest)) == 1
 
 
@@ -127,15 +127,15 @@ async def test_a_controllers_chain_is_shown_and_written(
     never = signing_key_pb2.GetRootChainResponse(configured_public_key=roots[0].public_key)
     controller.on(signing_key_pb2.GetRootChainRequest, reply, never)
     address = await serve(controller)
-    ran = await ctl("pki", "root", "chain", "--out", "out.bin", "--server", address)
-    assert ran.exit_code == ExitCode.OK
-    [first, second] = [line for line in ran.out.splitlines() if len(line) > 64][-2:]
+    result = await ctl("pki", "root", "chain", "--out", "out.bin", "--server", address)
+    assert result.exit_code == ExitCode.OK
+    [first, second] = [line for line in result.out.splitlines() if len(line) > 64][-2:]
     assert roots[0].public_key.hex() in first
     assert "trusted" in first
     assert "current" in second
     assert read_chain(content("out.bin")) == chain
-    ran = await ctl("pki", "root", "chain", "--out", "none.bin", "--server", address)
-    assert "no record of a root key rotation" in ran.err
+    result = await ctl("pki", "root", "chain", "--out", "none.bin", "--server", address)
+    assert "no record of a root key rotation" in result.err
     assert not is_there("none.bin")
 
 
@@ -145,11 +145,11 @@ async def test_root_chain_is_shown_and_extracted_from_a_bundle(roots: list[Ed255
     head.root_chain.append(sign_succession([], bytes(32), roots[0], roots[1]))
     export.head = lambda: head  # type: ignore[method-assign]
     [path] = export.written()
-    ran = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert roots[1].public_key.hex() in ran.out.replace("\n", "")
+    result = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert roots[1].public_key.hex() in result.out.replace("\n", "")
     assert read_chain(content("out.bin")).successions[0] == head.root_chain[0]
     key = export.region.signer.public_key.hex()
-    ran = await ctl("bundle", "verify", str(path), "--exporter-key", key)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert roots[0].public_key.hex() in ran.out.replace("\n", "")
+    result = await ctl("bundle", "verify", str(path), "--exporter-key", key)
+    assert result.exit_code == ExitCode.OK, result.err
+    assert roots[0].public_key.hex() in result.out.replace("\n", "")

@@ -58,9 +58,9 @@ async def test_secret_from_a_file_is_added_to_the_existing_document(
 ) -> None:
     (tmp_path / "password").write_text("correct horse\n")
     given = ("--secret", f"app:db.password={tmp_path / 'password'}", "--server", await serve(controller_with_node))
-    ran = await ctl("set", "desired-state", "n1", *given)
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert "not verified because TLS is disabled" in ran.err
+    result = await ctl("set", "desired-state", "n1", *given)
+    assert result.exit_code == ExitCode.OK, result.err
+    assert "not verified because TLS is disabled" in result.err
     [request] = controller_with_node.requests(node_pb2.UpdateNodeRequest)
     assert "correct horse" not in str(request)
     sent = in_clear(request.node.desired_state.components["app"].configuration)
@@ -73,8 +73,8 @@ async def test_a_marked_value_in_a_document_is_encrypted(
     (tmp_path / "n1.yaml").write_text("users: [{name: a, key: !secret 0123}]\n")
     given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(controller_with_node))
     for command in (("set", "desired-state"), ("command", "apply-config")):
-        ran = await ctl(*command, "n1", *given)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await ctl(*command, "n1", *given)
+        assert result.exit_code == ExitCode.OK, result.err
     [declared] = controller_with_node.requests(node_pb2.UpdateNodeRequest)
     [issued] = controller_with_node.requests(command_pb2.IssueCommandRequest)
     for sent in (
@@ -90,11 +90,11 @@ async def test_secret_for_multiple_nodes_is_rejected_with_a_hint(
 ) -> None:
     (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
     given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(controller_with_node))
-    ran = await ctl("command", "apply-config", "n1", "n2", *given)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "no single target node or domain" in ran.err
-    assert "set desired-state NODE" in ran.err
-    assert "correct horse" not in ran.err
+    result = await ctl("command", "apply-config", "n1", "n2", *given)
+    assert result.exit_code == ExitCode.USAGE
+    assert "no single target node or domain" in result.err
+    assert "set desired-state NODE" in result.err
+    assert "correct horse" not in result.err
     assert controller_with_node.calls == []
 
 
@@ -104,9 +104,9 @@ async def test_a_node_without_a_key_gets_no_secret(
     controller.on(node_pb2.GetNodeRequest, node_with(None))
     (tmp_path / "password").write_text("correct horse")
     given = ("--secret", f"app:password={tmp_path / 'password'}", "--server", await serve(controller))
-    ran = await ctl("set", "desired-state", "n1", *given)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "node n1 has no encryption key yet" in ran.err
+    result = await ctl("set", "desired-state", "n1", *given)
+    assert result.exit_code == ExitCode.USAGE
+    assert "node n1 has no encryption key yet" in result.err
 
 
 def answer(request: Any, key: reconnect_pb2.EncryptionKey) -> Any:
@@ -162,7 +162,7 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
 async def test_an_error_in_a_document_does_not_show_its_secrets(tmp_path: Path) -> None:
     (tmp_path / "n1.yaml").write_text("password: !secret correct: horse\n")
     given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", "127.0.0.1:1")
-    ran = await ctl("set", "desired-state", "n1", *given)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "line 1, column" in ran.err
-    assert "horse" not in ran.err
+    result = await ctl("set", "desired-state", "n1", *given)
+    assert result.exit_code == ExitCode.USAGE
+    assert "line 1, column" in result.err
+    assert "horse" not in result.err

@@ -88,6 +88,6 @@ async def test_tables_request_the_basic_view(
 ) -> None:
     listed = node_pb2.ListNodesResponse(nodes=[{"name": "nodes/n1", "id": "n1"}])
     controller.on(node_pb2.ListNodesRequest, listed)
-    ran = await ctl("get", "nodes", "-o", output, "--server", await serve(controller))
-    assert "n1" in ran.out
-    assert [each.view for each in controller.requests(node_pb2.ListNodesRequest)] == views
+    result = await ctl("get", "nodes", "-o", output, "--server", await serve(controller))
+    assert "n1" in result.out
+    assert [request.view for request in controller.requests(node_pb2.ListNodesRequest)] == views

@@ -38,11 +38,11 @@ async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: s
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encrypted)
     (here / "key").write_bytes(pem)
     (here / "phrase").write_text("a passphrase\n")
-    ran = await ctl(
+    result = await ctl(
         *(*STATEMENT, "--counter", "7", "--rollback-from", "9", "--platform", "arm64/m1=app.tar"),
         *("--signing-key", "key", "--passphrase-file", "phrase", "--out", "out"),
     )
-    assert ran.exit_code == ExitCode.OK, ran.err
+    assert result.exit_code == ExitCode.OK, result.err
     envelope = read_envelope((here / "out").read_bytes())
     statement = read_statement(envelope)
     stated = read_release_statement(statement)
@@ -63,13 +63,13 @@ async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: s
     ],
 )
 async def test_bad_input_signs_nothing(here: Path, words: tuple[str, ...], cause: str) -> None:
-    ran = await ctl(*STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words)
-    assert (cause in ran.err, (here / "out").exists()) == (True, False), ran.err
+    result = await ctl(*STATEMENT, "--counter", "7", "--signing-key", "app.tar", "--out", "out", *words)
+    assert (cause in result.err, (here / "out").exists()) == (True, False), result.err
 
 
 async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     alice, bob, carol, vendor = map(Signer, ("alice", "bob", "carol", "vendor"))
-    sections = [each.pinned(signs_pins=True) for each in (alice, bob, carol)] + [vendor.pinned("a")]
+    sections = [signer.pinned(signs_pins=True) for signer in (alice, bob, carol)] + [vendor.pinned("a")]
     for name, generation, threshold in (("1", 1, 2), ("2", 2, 2), ("other", 2, 1)):
         (here / name).write_text(pins_text(*sections, generation=generation, threshold=threshold))
 

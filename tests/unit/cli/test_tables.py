@@ -26,7 +26,7 @@ def declared_tables() -> Iterator[tuple[str, Sequence[str]]]:
         for name, value in vars(import_module(found.name)).items():
             columns = getattr(value, "columns", value)
             is_declared = name.isupper() and name[0] != "_" and isinstance(columns, dict | tuple)
-            if is_declared and columns and all(str(each).isupper() for each in columns):
+            if is_declared and columns and all(str(column).isupper() for column in columns):
                 yield f"{found.name}.{name}", tuple(columns)
 
 

@@ -34,10 +34,10 @@ async def test_interrupted_download_resumes(serve: Serve, controller: ScriptedCo
     )
     target = tmp_path / "packages"
     address = await serve(controller)
-    ran = await ctl("get", "blob", "n1", "--out", str(target), "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("get", "blob", "n1", "--out", str(target), "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     assert target.read_bytes() == CONTENT
-    offsets = [each.offset for each in controller.requests(node_pb2.DownloadBlobRequest)]
+    offsets = [request.offset for request in controller.requests(node_pb2.DownloadBlobRequest)]
     assert offsets == [0, 1000]
     again = await ctl("get", "blob", DIGEST, "--out", str(target), "--server", address)
     assert again.exit_code == ExitCode.USAGE

@@ -28,31 +28,31 @@ async def test_empty_result_reports_coverage_gaps(serve: Serve, controller: Scri
     reply.coverage.feeds.add(ecosystem="PyPI", stale=True)
     reply.coverage.feeds.add(ecosystem="npm", stale=True).content_time.FromSeconds(int(time.time() - 30.01 * 86400))
     controller.on(api.ListNodeVulnerabilitiesRequest, reply)
-    ran = await ctl("get", "vulnerabilities", "--node", "n1", "--server", await serve(controller))
-    assert "unknown for 1 of 1 node: no feed for Go" in ran.out
-    assert "feeds: PyPI (individual records only), npm (30d old, stale)" in ran.out
+    result = await ctl("get", "vulnerabilities", "--node", "n1", "--server", await serve(controller))
+    assert "unknown for 1 of 1 node: no feed for Go" in result.out
+    assert "feeds: PyPI (individual records only), npm (30d old, stale)" in result.out
 
 
 async def test_a_domain_without_nodes_does_not_look_clean(serve: Serve, controller: ScriptedController) -> None:
     controller.on(api.ListVulnerabilitiesRequest, api.ListVulnerabilitiesResponse())
-    ran = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
-    assert "no nodes were checked" in ran.out
+    result = await ctl("get", "vulnerabilities", "--domain", "d", "--server", await serve(controller))
+    assert "no nodes were checked" in result.out
 
 
 async def test_id_missing_from_all_feeds_is_unknown(serve: Serve, controller: ScriptedController) -> None:
     counts = artifact_pb2.ExposureCounts(nodes=2, unknown_no_feed=2)
     controller.on(api.FindVulnerableNodesRequest, api.FindVulnerableNodesResponse(counts=counts))
-    ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
-    assert "0 of 2 nodes affected, 0 unaffected; unknown: 2 not covered by any feed" in ran.out
-    assert "create advisories" in ran.err
+    result = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
+    assert "0 of 2 nodes affected, 0 unaffected; unknown: 2 not covered by any feed" in result.out
+    assert "create advisories" in result.err
 
 
 async def test_exemption_for_an_unknown_id_prints_a_warning(serve: Serve, controller: ScriptedController) -> None:
     exemption = vex_pb2.Exemption(spec={"vulnerability": CVE}, not_in_feeds=True)
     controller.on(vex_pb2.CreateExemptionRequest, vex_pb2.CreateExemptionResponse(exemption=exemption))
     line = f"create exemption d/e --vulnerability {CVE} --reason unused --duration 1d"
-    ran = await ctl(*line.split(), "--server", await serve(controller))
-    assert f"{CVE} is not in any feed on this controller" in ran.err
+    result = await ctl(*line.split(), "--server", await serve(controller))
+    assert f"{CVE} is not in any feed on this controller" in result.err
 
 
 async def test_information_repeated_on_each_page_is_printed_once(serve: Serve, controller: ScriptedController) -> None:
@@ -62,8 +62,8 @@ async def test_information_repeated_on_each_page_is_printed_once(serve: Serve, c
         page.coverage.feeds.add(ecosystem="PyPI")
         page.vulnerabilities.add(id=CVE)
     controller.on(api.FindVulnerableNodesRequest, *pages)
-    ran = await ctl("get", "affected-nodes", CVE, "-o", "json", "--server", await serve(controller))
-    reply = json.loads(ran.out)
+    result = await ctl("get", "affected-nodes", CVE, "-o", "json", "--server", await serve(controller))
+    reply = json.loads(result.out)
     assert len(reply["nodes"]) == 2
     assert len(reply["vulnerabilities"]) == len(reply["coverage"]["feeds"]) == 1
 
@@ -95,8 +95,8 @@ async def test_search_explains_unknown_nodes_although_no_feed_is_missing(
     reply.vulnerabilities.add(id=CVE)
     reply.coverage.gaps.add(reason="the SBOM does not list all packages", nodes=1)
     controller.on(api.FindVulnerableNodesRequest, reply)
-    ran = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
-    assert "unknown: the SBOM does not list all packages" in ran.out
+    result = await ctl("get", "affected-nodes", CVE, "--server", await serve(controller))
+    assert "unknown: the SBOM does not list all packages" in result.out
 
 
 @pytest.mark.parametrize("exposure", ["EXPOSURE_AFFECTED", "EXPOSURE_SUPPRESSED"])
@@ -108,6 +108,6 @@ async def test_partial_suppression_does_not_look_complete(
         exposure="EXPOSURE_SUPPRESSED", suppression={"source": "domains/d/exemptions/e", "reason": "not affected"}
     )
     controller.on(api.ListVulnerabilitiesRequest, reply)
-    ran = await ctl("get", "vulnerabilities", "--domain", "d", "--suppressed", "--server", await serve(controller))
-    assert "not affected" in ran.out
-    assert ("some findings only: not affected" in ran.out) == (exposure == "EXPOSURE_AFFECTED")
+    result = await ctl("get", "vulnerabilities", "--domain", "d", "--suppressed", "--server", await serve(controller))
+    assert "not affected" in result.out
+    assert ("some findings only: not affected" in result.out) == (exposure == "EXPOSURE_AFFECTED")

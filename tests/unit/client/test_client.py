@@ -30,7 +30,7 @@ async def test_retries_share_a_request_id_but_separate_writes_do_not(
     async with AsyncClient(Context(server=await serve(controller))) as client:
         assert (await client.call(request)).policy.id == "p1"
         await client.call(request)
-    first, repeated, second = (each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest))
+    first, repeated, second = (request.request_id for request in controller.requests(policy_pb2.CreatePolicyRequest))
     assert first == repeated != second
     assert request == policy_pb2.CreatePolicyRequest(policy_id="p1")
 
@@ -39,10 +39,10 @@ async def test_error_contains_the_controllers_message(serve: Serve, controller: 
     fail = ErrorReply(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
     controller.on(node_pb2.GetNodeRequest, fail)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(ApiError, match="changed") as refused:
+        with pytest.raises(ApiError, match="changed") as exc_info:
             await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))
-    assert (refused.value.reason, refused.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
-    assert "fetch the resource again" in refused.value.next_step
+    assert (exc_info.value.reason, exc_info.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
+    assert "fetch the resource again" in exc_info.value.next_step
 
 
 LOST = ErrorReply(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
@@ -71,10 +71,10 @@ async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeed
 ) -> None:
     controller.on(type(sent), *failures)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(ApiError) as refused:
+        with pytest.raises(ApiError) as exc_info:
             await client.call(sent)
-    assert refused.value.outcome_unknown == is_unknown
-    assert ("may or may not have been applied" in refused.value.next_step) == is_unknown
+    assert exc_info.value.outcome_unknown == is_unknown
+    assert ("may or may not have been applied" in exc_info.value.next_step) == is_unknown
 
 
 async def test_pages_are_joined_up_to_the_limit(serve: Serve, controller: ScriptedController) -> None:
@@ -87,7 +87,7 @@ async def test_pages_are_joined_up_to_the_limit(serve: Serve, controller: Script
         found = await client.fetch_all(node_pb2.ListNodesRequest(), limit=2)
     assert [node.id for node in found.nodes] == ["n0", "n1"]
     asked = controller.requests(node_pb2.ListNodesRequest)
-    assert [(each.page_token, each.page_size) for each in asked] == [("", 2), ("t0", 1)]
+    assert [(request.page_token, request.page_size) for request in asked] == [("", 2), ("t0", 1)]
 
 
 async def test_watch_resumes_from_its_last_token(serve: Serve, controller: ScriptedController) -> None:
@@ -98,7 +98,7 @@ async def test_watch_resumes_from_its_last_token(serve: Serve, controller: Scrip
         async for reply in client.watch(node_pb2.WatchNodesRequest()):
             if reply.changed.id == "n1":
                 break
-    tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
+    tokens = [request.resume_token for request in controller.requests(node_pb2.WatchNodesRequest)]
     assert tokens == ["", "t1"]
 
 
@@ -156,16 +156,16 @@ async def test_violation_that_duplicates_the_message_prefix_is_omitted(
     invalid = ErrorReply(grpc.StatusCode.INVALID_ARGUMENT, "the fields are id, domain", violations=violations)
     controller.on(node_pb2.ListNodesRequest, invalid)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(ApiError) as refused:
+        with pytest.raises(ApiError) as exc_info:
             await client.call(node_pb2.ListNodesRequest())
-    assert refused.value.violations == ["domain: too long"]
+    assert exc_info.value.violations == ["domain: too long"]
 
 
 async def test_write_follows_the_standbys_leader_hint(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
     standby, hint = ScriptedController(), {"leader_address": await serve(controller)}
-    refusal = ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
-    standby.on(policy_pb2.CreatePolicyRequest, refusal)
+    rejection = ErrorReply(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_LEADER", metadata=hint)
+    standby.on(policy_pb2.CreatePolicyRequest, rejection)
     async with AsyncClient(Context(server=await serve(standby), retry_for_s=0)) as client:
         await client.call(policy_pb2.CreatePolicyRequest(policy_id="p1"))
     assert (len(standby.calls), len(controller.calls)) == (1, 1)

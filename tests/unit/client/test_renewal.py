@@ -84,9 +84,9 @@ async def test_recently_issued_certificate_is_not_renewed(zone: EnrollmentHarnes
     alice = Person(zone, 0.01)
     await alice.runs()
     assert alice.credentials == alice.first
-    with pytest.raises(ApiError) as refused:
+    with pytest.raises(ApiError) as exc_info:
         await asyncio.to_thread(create_renewer(alice.context).renew)
-    assert refused.value.reason == "RENEWAL_TOO_EARLY"
+    assert exc_info.value.reason == "RENEWAL_TOO_EARLY"
 
 
 async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(zone: EnrollmentHarness) -> None:
@@ -105,9 +105,9 @@ async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(zone
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(alice.first.leaf), reason="stolen")
     )
-    with pytest.raises(ApiError) as refused:
+    with pytest.raises(ApiError) as exc_info:
         await asyncio.to_thread(create_renewer(alice.context).renew)
-    assert refused.value.reason == "CERTIFICATE_REVOKED"
+    assert exc_info.value.reason == "CERTIFICATE_REVOKED"
 
 
 async def test_renewal_requires_the_certificates_key(zone: EnrollmentHarness) -> None:
@@ -119,9 +119,9 @@ async def test_renewal_requires_the_certificates_key(zone: EnrollmentHarness) ->
         with Client(alice.context) as client:
             client.call(call)
 
-    with pytest.raises(ApiError) as refused:
+    with pytest.raises(ApiError) as exc_info:
         await asyncio.to_thread(send)
-    assert refused.value.reason == "RENEWAL_PROOF_INVALID"
+    assert exc_info.value.reason == "RENEWAL_PROOF_INVALID"
 
 
 async def test_unwritable_directory_is_reported_before_expiry(zone: EnrollmentHarness) -> None:

@@ -17,8 +17,8 @@ def test_percentage_is_never_rounded_to_0_or_100(part: int, shown: str) -> None:
 
 
 def test_api_messages_are_humanized() -> None:
-    said = "nodes/n1 is EDGE_CACHED since 2026-01-01T10:00:00+02:00."
-    assert humanize_message(said) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
+    message = "nodes/n1 is EDGE_CACHED since 2026-01-01T10:00:00+02:00."
+    assert humanize_message(message) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
 
 
 @pytest.mark.parametrize("text", ['"LIVE"', "stage=LIVE", "/srv/nodes/n1", "HTTP_PROXY", "2026-13-45T10:00"])
@@ -27,7 +27,7 @@ def test_data_values_in_messages_are_preserved(text: str) -> None:
 
 
 def test_different_percentages_have_distinct_shades() -> None:
-    assert [shade(each, 100) for each in (1, 5, 15, 30, 53, 100)] == [1, 2, 3, 4, 5, 6]
+    assert [shade(value, 100) for value in (1, 5, 15, 30, 53, 100)] == [1, 2, 3, 4, 5, 6]
 
 
 def test_kinds_of_drift_are_unknown_at_a_controller_that_does_not_count_them() -> None:

@@ -100,5 +100,5 @@ async def test_only_a_write_that_times_out_has_an_unknown_outcome(write_id: str)
 
 def test_no_form_mentions_the_command_line() -> None:
     for action in FORMS.values():
-        for text in (action.description, *(f"{each.label} {each.hint}" for each in action.fields)):
+        for text in (action.description, *(f"{field.label} {field.hint}" for field in action.fields)):
             assert not re.search("--|`|souverixctl|stdin|Repeatable|exit code", text)

@@ -60,7 +60,7 @@ async def test_target_node_is_displayed_for_any_name_prefix() -> None:
 async def test_link_cannot_set_a_hidden_value() -> None:
     page = await open_form("create-job", domain="d", condition="no", wave="\n" * 20 + "a=1")
     assert page["form"]["wave"] == "a=1"
-    assert "condition" not in [each.field.name for each in page["sheet"]["inputs"] if each.is_collapsed]
+    assert "condition" not in [field.field.name for field in page["sheet"]["inputs"] if field.is_collapsed]
 
 
 async def test_oversized_number_is_preserved_in_the_form() -> None:

@@ -43,7 +43,7 @@ def test_invalid_page_is_rejected(page: str) -> None:
 async def test_export_prevents_formula_injection() -> None:
     formulas = ["=1+1", "+1", "-1", "@A1", "\t=1", "\r=1"]
     rows = await exported_rows(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
-    assert rows == [["Text"], *([f"'{each}"] for each in formulas), ["-1"], ['a,"b"\n=1']]
+    assert rows == [["Text"], *([f"'{formula}"] for formula in formulas), ["-1"], ['a,"b"\n=1']]
 
 
 async def test_large_node_export_uses_a_stable_order() -> None:

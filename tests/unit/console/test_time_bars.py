@@ -9,7 +9,7 @@ def test_period_starts_at_its_tick_and_older_periods_are_clipped() -> None:
     axis = TimeAxis.for_span("hour", 0, NOON_S)
     assert list(axis.ticks()) == [(25, "11:15"), (50, "11:30"), (75, "11:45")]
     periods = axis.periods([(NOON_S - 900, "away"), (NOON_S - 7200, "live"), (0, "new")])
-    assert [(each.state, *each[2:]) for each in periods] == [("live", 0, 75), ("away", 75, 25)]
+    assert [(period.state, *period[2:]) for period in periods] == [("live", 0, 75), ("away", 75, 25)]
 
 
 def test_short_outage_is_visible_on_a_long_axis() -> None:

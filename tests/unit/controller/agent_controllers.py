@@ -17,7 +17,7 @@ from tests.unit.controller.harness import Controller, ScriptedLinks, build_contr
 from tools.lab.waiting import until
 
 CONTROLLER = "global-control"
-FEATURES = tuple(each.install for each in (access, nodes, commands, attestation))
+FEATURES = tuple(feature.install for feature in (access, nodes, commands, attestation))
 
 #: Short, so that a lost connection is recorded soon.
 CONNECTIVITY = ConnectivitySection(autonomous_after_s=0.05)

@@ -57,7 +57,7 @@ async def _status_code(send: Send, request: Any) -> int:
 async def check_output_only(send: Send, request: Any) -> None:
     """Checks that a dry run of a valid write accepts and ignores values in its output-only fields."""
     forged = deepcopy(request)
-    fields = [each for each in marked_fields(forged, OUTPUT_ONLY) if each[1].full_name != REJECTED_OUTPUT]
+    fields = [entry for entry in marked_fields(forged, OUTPUT_ONLY) if entry[1].full_name != REJECTED_OUTPUT]
     if not fields:
         return
     for message, field in fields:

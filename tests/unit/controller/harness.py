@@ -52,9 +52,9 @@ def as_caller(principal: str = "user:alice") -> Caller:
     return Caller(principal, "ipv4:127.0.0.1:50000")
 
 
-def client_tls(shown: Credentials) -> ClientTls:
+def client_tls(presented: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.from_credentials(shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain))
+    return ClientTls.from_credentials(presented, get_domain_dns_name((ROOT,), presented.identity.trust_domain))
 
 
 def build_controller_config(
@@ -237,12 +237,12 @@ class Controller:
         assert self.certificates is not None
         return self.certificates.leaf(domain, kind, name, **validity).read()
 
-    def channel_as(self, shown: Credentials | None) -> grpc.aio.Channel:
+    def channel_as(self, presented: Credentials | None) -> grpc.aio.Channel:
         """Returns a channel with a certificate, or the one of `stub`."""
-        return self.channel if shown is None else self._open_channel(shown)
+        return self.channel if presented is None else self._open_channel(presented)
 
-    def _open_channel(self, shown: Credentials | None) -> grpc.aio.Channel:
-        channel = open_channel(self.address, (), client_tls(shown) if shown else None)
+    def _open_channel(self, presented: Credentials | None) -> grpc.aio.Channel:
+        channel = open_channel(self.address, (), client_tls(presented) if presented else None)
         self._stack.push_async_callback(channel.close)
         return channel
 

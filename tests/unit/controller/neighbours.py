@@ -193,16 +193,18 @@ class Neighbours:
                     fields["view"] = "NODE_VIEW_FULL"
                 reply = await self.as_root(at, f"List{kind}", **fields)
                 listed = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
-                view[f"{kind} at {at}"] = {each.name: each.spec for each in listed if "/probe-" not in each.name}
+                view[f"{kind} at {at}"] = {
+                    policy.name: policy.spec for policy in listed if "/probe-" not in policy.name
+                }
             revisions = await self.as_root(at, "ListPolicyRevisions", name="domains/zone-b/policies/one")
             view[f"revisions at {at}"] = list(revisions.revisions)
             commands = (await self.as_root(at, "ListCommands", domain="zone-b")).commands
-            view[f"commands at {at}"] = {each.name: each.etag for each in commands}
+            view[f"commands at {at}"] = {command.name: command.etag for command in commands}
         for at in ("region", "zone-b"):
             for kind, content in (("Payload", PAYLOAD), ("Blob", BLOB), ("Blob", SBOM)):
                 request = request_for(f"Download{kind}", {"digest": sha256_digest(content)})
                 answer = await self.call("root", at, f"Download{kind}", request)
-                assert b"".join(each.data for each in answer.replies) == content, answer.refusal
+                assert b"".join(reply.data for reply in answer.replies) == content, answer.refusal
         return view
 
     async def write(self, at: str, key: Key, body: Message) -> None:

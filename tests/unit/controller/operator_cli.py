@@ -27,8 +27,8 @@ class OperatorCli:
         return await ctl(*words, *self._server, "--principal", by)
 
     async def done(self, *words: str) -> None:
-        ran = await self.run(*words, by=ADMIN)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await self.run(*words, by=ADMIN)
+        assert result.exit_code == ExitCode.OK, result.err
 
     async def write(self, subject: str, aspect: str, body: Any) -> None:
         key = Key(ZONE, subject, ASPECTS[aspect])

@@ -40,8 +40,8 @@ from tests.unit.controller.harness import Controller, ScriptedLinks, build_contr
 
 #: Without `lifecycle`, which would move the nodes of a test on.
 FEATURES = tuple(
-    each.install
-    for each in (
+    feature.install
+    for feature in (
         access,
         domains,
         endorsement,
@@ -100,13 +100,13 @@ async def replicate_log(sender: MemoryController, receiver: Controller) -> None:
 
 async def expect_rpc_error(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
     """Returns status, ErrorInfo and text of a refused call."""
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await call
-    status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
-    assert status is not None, caught.value.details()
+    status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]
+    assert status is not None, exc_info.value.details()
     info = error_details_pb2.ErrorInfo()
     assert any(detail.Unpack(info) for detail in status.details)
-    return caught.value.code(), info, status.message
+    return exc_info.value.code(), info, status.message
 
 
 async def write_report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:

@@ -101,11 +101,11 @@ async def test_invalid_configuration_is_rejected_with_its_location(
     create_root_files: LocalFederation, spoil: Callable[[LocalFederation], str]
 ) -> None:
     place = spoil(create_root_files)
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         await live(create_root_files)
-    assert place in str(refused.value)
+    assert place in str(exc_info.value)
     # A file that is missing may be on a file system that is not mounted yet.
-    assert is_transient(refused.value) == (spoil in (missing_signing_key, missing_genesis))
+    assert is_transient(exc_info.value) == (spoil in (missing_signing_key, missing_genesis))
 
 
 # Stopping.

@@ -62,7 +62,7 @@ async def test_listing_enrollments_reads_only_the_listed_ones(
 ) -> None:
     visits = Visits(monkeypatch, root)
     request = enrollment_pb2.ListEnrollmentsRequest(stages=["ENROLLMENT_STAGE_PENDING"])
-    assert [each.node for each in (await root.stub.ListEnrollments(request)).enrollments] == ["n0"]
+    assert [enrollment.node for enrollment in (await root.stub.ListEnrollments(request)).enrollments] == ["n0"]
     assert await visits.count() <= MAX_VISITED
 
     request, names = enrollment_pb2.ListEnrollmentsRequest(page_size=4), list[str]()

@@ -130,9 +130,9 @@ async def test_unusual_node_values_do_not_break_lists_or_pages(
         await operated.write("nodes/odd", aspect_by_name(aspect), fill(getattr(event_pb2.Event(), aspect), odd))
     broken = {}
     for line in COMMANDS:
-        ran = await operated.run(*line.split())
-        if ran.exit_code:
-            broken[line] = ran.err
+        result = await operated.run(*line.split())
+        if result.exit_code:
+            broken[line] = result.err
     for page in PAGES:
         try:
             Renderer().render(await console._load(page))  # noqa: SLF001 it raises what a page hides

@@ -73,21 +73,21 @@ async def test_suggested_commands_work_for_the_operator_of_the_items_domain(oper
         assert (await operator_cli.run("describe", "attention", item["id"])).exit_code == ExitCode.OK
         program_name, *words = shlex.split(item["nextStep"])
         assert program_name == "souverixctl"
-        ran = await operator_cli.run(*words)
-        assert ran.exit_code == ExitCode.OK, (item["nextStep"], ran.err)
+        result = await operator_cli.run(*words)
+        assert result.exit_code == ExitCode.OK, (item["nextStep"], result.err)
 
 
 async def test_a_node_is_found_by_its_bare_name_too(operator_cli: OperatorCli) -> None:
     await operator_cli.done("create", "node", "n1", "--domain", ZONE)
-    ran = await operator_cli.run("get", "drift", "n1")
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.splitlines()[1].split()[:2] == ["n1", ZONE]
+    result = await operator_cli.run("get", "drift", "n1")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert result.out.splitlines()[1].split()[:2] == ["n1", ZONE]
 
 
 async def test_federation_wide_view_works_for_a_user_with_partial_access(operator_cli: OperatorCli) -> None:
-    ran = await operator_cli.run("federation", "status")
-    assert ran.exit_code == ExitCode.OK, ran.err
-    assert ZONE in ran.out
+    result = await operator_cli.run("federation", "status")
+    assert result.exit_code == ExitCode.OK, result.err
+    assert ZONE in result.out
 
 
 #: Lines in which a domain or a node is mistyped.
@@ -107,9 +107,9 @@ async def test_mistyped_name_is_reported_as_unknown_without_suggesting_a_role_bi
     operator_cli: OperatorCli, line: str
 ) -> None:
     words = line.split()
-    told = await operator_cli.run(*words)
-    assert "create role-binding" not in told.err
-    assert re.search(r"not known|neither", told.err), told.err
+    result = await operator_cli.run(*words)
+    assert "create role-binding" not in result.err
+    assert re.search(r"not known|neither", result.err), result.err
     admin = await operator_cli.run(*words, by=ADMIN)
     assert admin.exit_code in (ExitCode.NOT_FOUND, ExitCode.CONFLICT), admin.err
     assert "not found" in admin.err
@@ -117,14 +117,14 @@ async def test_mistyped_name_is_reported_as_unknown_without_suggesting_a_role_bi
 
 async def test_user_with_partial_access_can_list_conflicts_without_a_domain(operator_cli: OperatorCli) -> None:
     for kind in ("conflicts", "commands", "audit"):
-        ran = await operator_cli.run("get", kind)
-        assert ran.exit_code == ExitCode.OK, ran.err
+        result = await operator_cli.run("get", kind)
+        assert result.exit_code == ExitCode.OK, result.err
 
 
 async def test_denied_upload_reports_the_required_role(operator_cli: OperatorCli, tmp_path: Path) -> None:
     payload = tmp_path / "gateway.deb"
     payload.write_bytes(b"gateway")
     artifact = (f"{ZONE}/a", "--kind", "package", "--component", "c", "--component-version", "1")
-    ran = await operator_cli.run("create", "artifact", *artifact, "--payload", str(payload), by="user:nobody")
-    assert ran.exit_code == ExitCode.DENIED
-    assert "requires the operator role" in ran.err
+    result = await operator_cli.run("create", "artifact", *artifact, "--payload", str(payload), by="user:nobody")
+    assert result.exit_code == ExitCode.DENIED
+    assert "requires the operator role" in result.err

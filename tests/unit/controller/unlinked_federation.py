@@ -17,7 +17,7 @@ from souverix.v1 import authority_pb2, signing_key_pb2
 from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, build_controller_config
 
-FEATURES = tuple(each.install for each in (peers, domains, rollouts, conflicts, audit))
+FEATURES = tuple(feature.install for feature in (peers, domains, rollouts, conflicts, audit))
 
 
 class UnlinkedFederation:
@@ -36,11 +36,11 @@ class UnlinkedFederation:
         await root.write_genesis(self.root)
         return root
 
-    async def rotate_root(self, top: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootSuccession]:
+    async def rotate_root(self, root: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootSuccession]:
         """Replaces the first root key, with a call to the API. Returns the chain."""
-        chain = [sign_succession([], top.state.keys.roots.genesis_hash, self.root, new)]
+        chain = [sign_succession([], root.state.keys.roots.genesis_hash, self.root, new)]
         request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(successions=chain))
-        await top.api.publish_root_chain(request, as_caller())
+        await root.api.publish_root_chain(request, as_caller())
         return chain
 
     async def start_below(

@@ -76,7 +76,7 @@ def test_the_direct_route_comes_before_the_proxy() -> None:
 def test_standby_rejections_do_not_switch_the_client_to_the_proxy() -> None:
     history, routes = RouteHistory(), [A, B, PROXIED]
     history.record_success(A, 0.01)
-    assert [history.record_rejection(each, "", routes) for each in (A, B)] == [True, False]
+    assert [history.record_rejection(route, "", routes) for route in (A, B)] == [True, False]
     assert history.sort_routes(routes) == routes
 
 

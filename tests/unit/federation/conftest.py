@@ -17,9 +17,9 @@ def root() -> MemoryController:
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
     """A region whose domain is declared. It has not received that yet."""
-    made = MemoryController("region-a-control", "region-a", root.root_signer)
-    root.declare("region-a", ROOT, made)
-    return made
+    controller = MemoryController("region-a-control", "region-a", root.root_signer)
+    root.declare("region-a", ROOT, controller)
+    return controller
 
 
 @pytest.fixture

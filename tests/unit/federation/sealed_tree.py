@@ -68,7 +68,7 @@ def facts(state: FederationState) -> dict[str, object]:
         "keys": sorted(grant.SerializeToString() for grant in state.keys.grants()),
         "knows": state.validity.discovered,
         "audits": sorted(item.raw for item in state.audits),
-        "applied": {s: held.applied for s, held in state.streams.items() if held.applied},
+        "applied": {s: stream_state.applied for s, stream_state in state.streams.items() if stream_state.applied},
     }
 
 

@@ -201,11 +201,11 @@ def open_session(
     parent_settings: dict[str, object] | None = None,
 ) -> tuple[SessionEnd, SessionEnd]:
     """Returns the two sides of a new session, after the first handshake message."""
-    below = SessionEnd(child, parent, PeerRole.PARENT, **(child_settings or {}))
-    above = SessionEnd(parent, child, PeerRole.CHILD, **(parent_settings or {}))
-    for side in (below, above):
+    child_end = SessionEnd(child, parent, PeerRole.PARENT, **(child_settings or {}))
+    parent_end = SessionEnd(parent, child, PeerRole.CHILD, **(parent_settings or {}))
+    for side in (child_end, parent_end):
         side.carry_out(side.session.on_open(side.now_ms, side.clock))
-    return below, above
+    return child_end, parent_end
 
 
 def connect_and_sync(

@@ -87,5 +87,5 @@ def test_telemetry_is_not_acknowledged_before_blobs_are_compared(region: MemoryC
 
 def test_stream_listed_twice_is_reported_once(region: MemoryController, own: StreamId) -> None:
     [frame] = towards_the_root(region).build_ack_frames([own, own])
-    [told] = frame.ack.streams
-    assert (frame.ack.durable_at, told.sequence) == ("region-a", 2)
+    [position] = frame.ack.streams
+    assert (frame.ack.durable_at, position.sequence) == ("region-a", 2)

@@ -68,8 +68,10 @@ def test_build_rejects_an_undeclared_aspect(tmp_path: Path) -> None:
 
 def test_rules_of_released_aspects_are_unchanged() -> None:
     tables: dict[str, Iterable[Aspect]] = {
-        **{f"{lane.name.lower()}_lane": [each for each in ASPECTS.values() if each.lane is lane] for lane in Lane},
-        "contested": [each for each in DECLARED if each.contested],
+        **{
+            f"{lane.name.lower()}_lane": [aspect for aspect in ASPECTS.values() if aspect.lane is lane] for lane in Lane
+        },
+        "contested": [aspect for aspect in DECLARED if aspect.contested],
         "by_strategy": STRATEGY_ASPECTS,
         "deleted_with_their_subject": VALUE_ASPECTS,
         "automatic": with_deletion(aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS),
@@ -83,8 +85,8 @@ def test_rules_of_released_aspects_are_unchanged() -> None:
         "accumulating": ACCUMULATING_ASPECTS,
         "closing": CLOSING_ASPECTS,
         "core": CORE_ASPECTS,
-        "by_operators": [each for each in RULES if RULES[each].role is Role.OPERATOR],
-        "by_domain_admins": [each for each in RULES if RULES[each].role is Role.DOMAIN_ADMIN],
+        "by_operators": [rule for rule in RULES if RULES[rule].role is Role.OPERATOR],
+        "by_domain_admins": [rule for rule in RULES if RULES[rule].role is Role.DOMAIN_ADMIN],
     }
     found = {name: sorted(RELEASED_NAMES & set(table)) for name, table in tables.items()}
     assert found == RELEASED["tables"]

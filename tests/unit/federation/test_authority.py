@@ -22,26 +22,26 @@ TREE = {
 
 def record(domain: str, **fields: object) -> authority_pb2.AuthorityRecord:
     parent, controller = TREE[domain]
-    made = authority_pb2.AuthorityRecord(
+    record = authority_pb2.AuthorityRecord(
         domain=domain, parent=parent, master_of_record=controller, controller=controller, term=1
     )
     for name, value in fields.items():
         if name == "since":
-            made.since.extend(value)  # type: ignore[arg-type]
+            record.since.extend(value)  # type: ignore[arg-type]
         elif name == "autonomy":
-            made.autonomy.CopyFrom(value)  # type: ignore[arg-type]
+            record.autonomy.CopyFrom(value)  # type: ignore[arg-type]
         else:
-            setattr(made, name, value)
-    return made
+            setattr(record, name, value)
+    return record
 
 
 def table(*changed: authority_pb2.AuthorityRecord) -> AuthorityTable:
-    made = AuthorityTable()
+    table = AuthorityTable()
     for domain in TREE:
-        made.put(record(domain))
+        table.put(record(domain))
     for other in changed:
-        made.put(other)
-    return made
+        table.put(other)
+    return table
 
 
 def write(controller: str, term: tuple[int, ...]) -> Write:
@@ -56,21 +56,21 @@ def test_path_leads_from_the_root_to_the_domain() -> None:
 
 
 def test_path_is_unknown_while_a_record_is_missing() -> None:
-    made = AuthorityTable()
-    made.put(record("edge-a1"))
-    made.put(record("global"))
-    assert made.get_path("edge-a1") is None
-    assert made.get_term("edge-a1") == ()
-    made.put(record("region-a"))
-    assert made.get_path("edge-a1") == ("global", "region-a", "edge-a1")
-    assert made.get_term("edge-a1") == (1, 1, 1)
+    table = AuthorityTable()
+    table.put(record("edge-a1"))
+    table.put(record("global"))
+    assert table.get_path("edge-a1") is None
+    assert table.get_term("edge-a1") == ()
+    table.put(record("region-a"))
+    assert table.get_path("edge-a1") == ("global", "region-a", "edge-a1")
+    assert table.get_term("edge-a1") == (1, 1, 1)
 
 
 def test_parent_cycle_has_no_path() -> None:
-    made = AuthorityTable()
-    made.put(record("region-a", parent="edge-a1"))
-    made.put(record("edge-a1"))
-    assert made.get_path("edge-a1") is None
+    table = AuthorityTable()
+    table.put(record("region-a", parent="edge-a1"))
+    table.put(record("edge-a1"))
+    assert table.get_path("edge-a1") is None
 
 
 def test_subtree_lists_parents_before_children() -> None:

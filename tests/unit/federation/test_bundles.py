@@ -69,18 +69,18 @@ def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, re
         region.write_policy("region-a", f"w{number}")
     runs = list(select_for_bundle(region, up(region), {}))
     assert set(take_in(root, region.name, runs)) <= {Receipt.ACCEPTED, Receipt.DUPLICATE}
-    for stream, held in region.state.streams.items():
+    for stream, stream_state in region.state.streams.items():
         if up(region).is_sent(stream) and stream.origin.controller != root.name:
-            assert root.state.received(stream) == held.received
-            assert root.state.chain_hash(stream) == held.chain_hash
+            assert root.state.received(stream) == stream_state.received
+            assert root.state.chain_hash(stream) == stream_state.chain_hash
 
 
 def test_next_bundle_omits_acknowledged_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     take_in(root, region.name, list(select_for_bundle(region, up(region), {})))
-    said = stream_positions(root.state, down(root).is_accepted)
+    positions = stream_positions(root.state, down(root).is_accepted)
     region.write_policy("region-a", "second")
-    runs = list(select_for_bundle(region, up(region), clamp_peer_positions(said, region.state)))
+    runs = list(select_for_bundle(region, up(region), clamp_peer_positions(positions, region.state)))
     assert sum(len(run.events) for run in runs) == 1
 
 
@@ -115,7 +115,9 @@ def test_audit_events_are_not_sent_downstream(root: MemoryController, region: Me
 
 def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController, region: MemoryController) -> None:
     selection = BundleSelection(region.state, up(region).is_sent, {})
-    expected = sum(held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream))
+    expected = sum(
+        stream_state.received for stream, stream_state in region.state.streams.items() if up(region).is_sent(stream)
+    )
     count = 0
     while (reading := selection.next_read()) is not None:
         region.write_policy("region-a", "meanwhile")
@@ -199,23 +201,23 @@ def test_malformed_run_is_blamed_on_the_sender(root: MemoryController) -> None:
 
 
 def test_peer_with_a_different_head_is_sent_the_entire_stream(region: MemoryController) -> None:
-    [said] = [
+    [position] = [
         p
         for p in stream_positions(region.state, up(region).is_sent)
         if Lane(p.stream.lane) is Lane.CONTROL and p.stream.controller == region.name
     ] or stream_positions(region.state, up(region).is_sent)[:1]
     other = sync_pb2.StreamPosition()
-    other.CopyFrom(said)
+    other.CopyFrom(position)
     other.chain_hash = bytes(32)
     assert clamp_peer_positions([other], region.state) == {}
-    assert len(clamp_peer_positions([said], region.state)) == 1
+    assert len(clamp_peer_positions([position], region.state)) == 1
 
 
 def test_peer_position_is_clamped_to_the_local_position(region: MemoryController) -> None:
-    said = stream_positions(region.state, up(region).is_sent)[0]
-    said.sequence += 10
-    [held] = clamp_peer_positions([said], region.state).values()
-    assert held == said.sequence - 10
+    position = stream_positions(region.state, up(region).is_sent)[0]
+    position.sequence += 10
+    [held] = clamp_peer_positions([position], region.state).values()
+    assert held == position.sequence - 10
 
 
 def check_bundle(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleChecker:
@@ -244,7 +246,9 @@ def test_second_pass_reuses_verification_results(
         assert found is not None
         assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
-        stream for stream, held in root.state.streams.items() if held.chain_hash == region.state.chain_hash(stream)
+        stream
+        for stream, stream_state in root.state.streams.items()
+        if stream_state.chain_hash == region.state.chain_hash(stream)
     }
 
 

@@ -37,12 +37,12 @@ def forge(stolen: MemoryController, genuine_at: MemoryController, victim: Memory
 def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> SessionEnd:
     """Runs a session with state verification, and returns the child's side."""
     at_parent = new_verification(parent)
-    below = SessionEnd(child, parent, PeerRole.PARENT, lambda _: verification)
-    above = SessionEnd(parent, child, PeerRole.CHILD, lambda _: at_parent)
-    for side in (below, above):
+    child_end = SessionEnd(child, parent, PeerRole.PARENT, lambda _: verification)
+    parent_end = SessionEnd(parent, child, PeerRole.CHILD, lambda _: at_parent)
+    for side in (child_end, parent_end):
         side.carry_out(side.session.on_open(side.now_ms, side.clock))
-    exchange_frames(below, above)
-    return below
+    exchange_frames(child_end, parent_end)
+    return child_end
 
 
 def new_verification(controller: MemoryController) -> PeerVerification:
@@ -60,9 +60,9 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
         stolen, victim, parent = tree.zone, tree.region, root
     forge(stolen, root, victim)
     root.expel(stolen.name)
-    for each in {parent, victim} - {root}:
+    for controller in {parent, victim} - {root}:
         for run in (run for commit in root.commits for run in commit.runs):
-            each.receive(root.name, run)
+            controller.receive(root.name, run)
     assert len(NODE_SPEC.require(victim.state, ZONE, "nodes/n1").display_name) == 9
     verification = new_verification(victim)
 

@@ -48,28 +48,28 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
 
 @seeds(4, thorough=15)
 def test_checkpoint_and_tail_match_a_full_replay_under_injected_faults(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for controller in simulate_fleet(seed).controllers:
         fresh = partial(FederationState, controller.name, VERIFIER, ROOT_KEY.public_key)
         store, state, expected = MemoryStore(), fresh(), fresh()
         store.follow(state)
-        cools = partial(_happens, chance)
+        cools = partial(_happens, rng)
         for commit in commits_of(controller):
             expected.apply(commit.offset, commit)
             store.record_commit(state.apply(commit.offset, commit))
             if expected.validity.truncated_late:
                 break  # From here on, only a replay that knows of the truncation can continue.
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 store.store(cools)
-                if chance.random() < 0.2:
+                if rng.random() < 0.2:
                     state = store.restored(fresh())
         check(state, expected)
         store.store(cools)
         check(store.restored(fresh()), expected)
 
 
-def _happens(chance: random.Random) -> bool:
-    return chance.random() < 0.5
+def _happens(rng: random.Random) -> bool:
+    return rng.random() < 0.5
 
 
 def test_pending_and_rejected_runs_are_preserved() -> None:
@@ -99,7 +99,7 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
     store.store()
     restored = store.restored(fresh_of(stranger))
     check(restored, stranger.state)
-    reasons = [held.waiting_reason for held in restored.streams.values()]
+    reasons = [stream_state.waiting_reason for stream_state in restored.streams.values()]
     assert "KEY_UNKNOWN" in reasons
     assert not restored.evidence.should_store(forged)
 
@@ -111,7 +111,7 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
             store.record_commit(restored.apply(commit.offset, commit))
             store.store()
     assert restored.streams.keys() == stranger.state.streams.keys()
-    assert not any(held.waiting for held in restored.streams.values())
+    assert not any(stream_state.waiting for stream_state in restored.streams.values())
     check(restored, stranger.state)
     check(store.restored(fresh_of(stranger)), stranger.state)
 

@@ -108,8 +108,8 @@ def write_nodes(region: MemoryController, count: int) -> None:
 def count_received(controller: MemoryController, lane: Lane) -> int:
     """Returns how many events of the region a controller has."""
     return sum(
-        held.received
-        for stream, held in controller.state.streams.items()
+        stream_state.received
+        for stream, stream_state in controller.state.streams.items()
         if stream.domain == "region-a" and stream.lane is lane
     )
 
@@ -118,40 +118,40 @@ def test_child_over_its_limit_defers_reports_but_sends_commands(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
-    below, above = connect_with_budget(region, root, budget)
+    child_end, parent_end = connect_with_budget(region, root, budget)
     write_nodes(region, 5)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 5
     write_nodes(region, 3)
     region.write_policy("region-a", "v7")
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 5
     assert policy_versions(root, "region-a") == {"v7"}
-    assert [wait.data for wait in below.session.throttles] == [DataCategory.REPORTS]
-    assert not below.session.is_in_sync
-    assert below.session.debt(region.now_ms).events == 3
+    assert [wait.data for wait in child_end.session.throttles] == [DataCategory.REPORTS]
+    assert not child_end.session.is_in_sync
+    assert child_end.session.debt(region.now_ms).events == 3
 
 
 def test_child_sends_deferred_events_when_its_limit_allows(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
-    below, above = connect_with_budget(region, root, budget)
+    child_end, parent_end = connect_with_budget(region, root, budget)
     write_nodes(region, 5)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     write_nodes(region, 3)
-    below.wake()
-    exchange_frames(below, above)
-    until_ms = below.session.throttles[0].until_ms
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
+    until_ms = child_end.session.throttles[0].until_ms
     root.now_ms = region.now_ms = until_ms
-    above.carry_out(above.session.on_ingested((), 0, root.now_ms))
-    exchange_frames(below, above)
+    parent_end.carry_out(parent_end.session.on_ingested((), 0, root.now_ms))
+    exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 8
-    assert below.session.is_in_sync
-    assert below.closed is None
+    assert child_end.session.is_in_sync
+    assert child_end.closed is None
 
 
 def test_raised_limit_applies_immediately(
@@ -159,14 +159,14 @@ def test_raised_limit_applies_immediately(
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))
     write_nodes(region, 2)
-    below, above = connect_with_budget(region, root, budget)
+    child_end, parent_end = connect_with_budget(region, root, budget)
     write_nodes(region, 4)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 2
     declare(root, ChildLimit(events_per_day=100))
-    above.tick()
-    exchange_frames(below, above)
+    parent_end.tick()
+    exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 6
 
 
@@ -175,15 +175,15 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))
     write_nodes(region, 2)
-    below, above = connect_with_budget(region, root, budget)
+    child_end, parent_end = connect_with_budget(region, root, budget)
     for _ in range(3):
         write_nodes(region, 2)
-        below.session.throttles = ()
-        below.carry_out(below.session.on_commit(region.now_ms))
-        for frame in list(below.outgoing):
-            above.take(type(below.sent[0]).FromString(frame))
-        below.outgoing.clear()
-        above.outgoing.clear()  # An old child ignores what it is told.
+        child_end.session.throttles = ()
+        child_end.carry_out(child_end.session.on_commit(region.now_ms))
+        for frame in list(child_end.outgoing):
+            parent_end.take(type(child_end.sent[0]).FromString(frame))
+        child_end.outgoing.clear()
+        parent_end.outgoing.clear()  # An old child ignores what it is told.
     assert count_received(root, Lane.STATE) == 2
     again = open_session(region, root, None, {"get_budget": lambda _: budget})
     exchange_frames(*again)

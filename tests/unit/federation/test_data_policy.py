@@ -27,8 +27,8 @@ def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None
 
 def observe(controller: MemoryController, firmware: str) -> None:
     """Writes an inventory of a node, as its agent reports it."""
-    told = observation_pb2.Inventory(firmware_version=firmware)
-    controller.submit(lambda p: p.write(*INVENTORY, told, principal="node:n1"))
+    inventory = observation_pb2.Inventory(firmware_version=firmware)
+    controller.submit(lambda p: p.write(*INVENTORY, inventory, principal="node:n1"))
 
 
 def firmware_at(controller: MemoryController) -> set[str]:
@@ -66,33 +66,33 @@ def test_link_carries_everything_except_restricted_observations(
     keep(region, OBSERVATIONS)
     observe(region, "1.0")
     write_node(region, "region-a")
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     observe(region, "1.1")
     region.write_policy("region-a", "v1")
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == set()
     assert root.state.winner(Key("region-a", "nodes/n1", NODE_SPEC)) is not None
     assert root.state.winner(Key("region-a", "policies/p1", POLICY)) is not None
-    assert below.session.is_in_sync
-    assert below.session.debt(region.now_ms).events == 0
+    assert child_end.session.is_in_sync
+    assert child_end.session.debt(region.now_ms).events == 0
 
 
 def test_observations_are_withheld_while_restricted_and_sent_afterwards(
     root: MemoryController, region: MemoryController
 ) -> None:
     observe(region, "1.0")
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     assert firmware_at(root) == {"1.0"}
     keep(region, OBSERVATIONS)
     observe(region, "1.1")
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == {"1.0"}
     assert restricting_domain(root.state, OBSERVATIONS, "region-a", ROOT) == "region-a"
     keep(region)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == {"1.1"}
 
 

@@ -127,11 +127,11 @@ def test_voiding_a_forged_deletion_restores_the_update_that_it_hid(pair: Pair) -
     with mock.patch("federation.writes.proposal.deletion_context", return_value=claim):
         put(zone, exists=False)
     meet(root, zone)
-    assert [each.body().exists for each in root.state.siblings(EXISTENCE)] == [False]
+    assert [sibling.body().exists for sibling in root.state.siblings(EXISTENCE)] == [False]
 
     root.expel(zone.name, positions)
 
-    assert [each.body().exists for each in root.state.siblings(EXISTENCE)] == [True]
+    assert [sibling.body().exists for sibling in root.state.siblings(EXISTENCE)] == [True]
     assert root.state.siblings(Key(ZONE, update.subject, update.aspect)) == (update,)
 
 
@@ -181,7 +181,7 @@ def create_shared_resource(pair: Pair, key: Key) -> Key:
 
 
 def test_every_resource_that_can_be_deleted_is_tested() -> None:
-    modules = [each.name for each in pkgutil.iter_modules(souverix.v1.__path__)]
+    modules = [module.name for module in pkgutil.iter_modules(souverix.v1.__path__)]
     files = [importlib.import_module(f"souverix.v1.{m}").DESCRIPTOR for m in modules if m.endswith("_pb2")]
     methods = {m.name for file in files for s in file.services_by_name.values() for m in s.methods}
     # A payload is a file of one replica, and nobody can change it.

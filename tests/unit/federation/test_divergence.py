@@ -24,8 +24,8 @@ def test_new_root_controller_key_restarts_comparison_if_only_the_zone_has_its_ev
         root.set_back(backup)
     scope = LinkScope(region.state, "region", region.name, PeerRole.CHILD, zone.name, "zone")
     divergence = DivergenceTracker(scope)
-    for stream, held in zone.state.streams.items():
-        position = sync_pb2.StreamPosition(sequence=held.received, chain_hash=held.chain_hash)
+    for stream, stream_state in zone.state.streams.items():
+        position = sync_pb2.StreamPosition(sequence=stream_state.received, chain_hash=stream_state.chain_hash)
         divergence.record_position(stream, position)
     assert not divergence.needs_new_comparison(tree_changed=False)
 

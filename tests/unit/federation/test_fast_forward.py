@@ -169,7 +169,7 @@ def sync(tree: CompromisedTree) -> None:
 
 def assert_values(tree: CompromisedTree, *versions: str) -> None:
     for state in (tree.root.state, tree.zone.state, tree.zone.replayed()):
-        assert sorted(each.body().version for each in state.siblings(POLICY)) == sorted(versions)
+        assert sorted(sibling.body().version for sibling in state.siblings(POLICY)) == sorted(versions)
         assert not state.preempted_writes
 
 
@@ -260,7 +260,7 @@ def test_an_incomplete_context_gives_the_same_values_in_any_order(
     for number in order:
         tree.region.receive(tree.zone.name, runs[number])
 
-    assert [each.body().version for each in tree.region.state.siblings(POLICY)] == ["2"]
+    assert [sibling.body().version for sibling in tree.region.state.siblings(POLICY)] == ["2"]
 
 
 def test_a_deletion_does_not_inherit_a_claim(tree: CompromisedTree) -> None:
@@ -419,7 +419,7 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Compromised
         parent.receive("a peer", run)
     reconcile(parent)
 
-    assert [is_revoked(parent, child, each) for each in (stolen, child.signer)] == [True, False]
+    assert [is_revoked(parent, child, signer) for signer in (stolen, child.signer)] == [True, False]
     assert winning_version(parent.state, key) == "rebuilt"
     assert not recovery.has_due_records(parent.state, parent.identity)
 

@@ -51,22 +51,20 @@ def test_writes_that_cite_each_other_conflict_in_any_order() -> None:
 
 
 def test_arbitrary_contexts_give_the_same_values_in_any_order() -> None:
-    zone, chance = CompromisedTree().zone, Random(0)
+    zone, rng = CompromisedTree().zone, Random(0)
     template, orphans = write(zone), zone.state.orphaned_writes
     dots = [Dot(Origin(name, "1"), sequence) for name in "abc" for sequence in (1, 2)]
     citable = [*dots, *(Dot(Origin("a", "+1+" + "0" * 16), sequence) for sequence in (1, 2))]
     for _ in range(500):
         writes = [
-            template._replace(
-                origin=origin, sequence=sequence, context=tuple(chance.sample(citable, chance.randrange(5)))
-            )
-            for origin, sequence in chance.sample(dots, 4)
+            template._replace(origin=origin, sequence=sequence, context=tuple(rng.sample(citable, rng.randrange(5))))
+            for origin, sequence in rng.sample(dots, 4)
         ]
         outcomes = set()
         for first, *others in permutations(writes):
             values: Siblings = (first,)
-            for each in others:
-                values = orphans.complete_merge(KEY, values, each, merge(values, each))
+            for other_write in others:
+                values = orphans.complete_merge(KEY, values, other_write, merge(values, other_write))
                 assert values
             outcomes.add((frozenset(values), orphans.pop(KEY, ())))
         assert len(outcomes) == 1
@@ -112,5 +110,5 @@ def test_a_checkpoint_stores_each_orphaned_write_once_and_until_it_is_subsumed()
         expected, state = state_contents(state), store.restored(FederationState(*arguments))
         assert state_contents(state) == expected
 
-    assert [len(each) for each in parts[-3:]] == [1, 2, 0]
+    assert [len(part) for part in parts[-3:]] == [1, 2, 0]
     assert parts[-3][0] is parts[-2][0]

@@ -94,7 +94,7 @@ def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, reg
 
     assert version(root) == "v2"
     assert {run.seal.key_id for run in own_runs(region)} == {old, region.signer.key_id}
-    assert not any(held.waiting for held in root.state.streams.values())
+    assert not any(stream_state.waiting for stream_state in root.state.streams.values())
     assert state_contents(root.replayed()) == state_contents(root.state)
 
 
@@ -125,11 +125,11 @@ def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, r
     stream = stream_from_message(state_run.stream)
 
     zone.receive(region.name, state_run)
-    held = zone.state.streams[stream]
-    assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
+    stream_state = zone.state.streams[stream]
+    assert (stream_state.applied, stream_state.waiting_reason) == (0, "KEY_UNKNOWN")
 
     zone.receive_from(region)
-    assert (held.applied, len(held.waiting)) == (1, 0)
+    assert (stream_state.applied, len(stream_state.waiting)) == (1, 0)
 
 
 def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: MemoryController) -> None:
@@ -141,8 +141,8 @@ def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: Me
     assert receipt(root, forge_batch(region, old, "forged")) is Receipt.QUARANTINED
 
     assert version(root) == "v1"
-    [refused] = root.state.evidence.values()
-    assert [run.reason for run in refused.values()] == [KEY_SUPERSEDED]
+    [rejection] = root.state.evidence.values()
+    assert [run.reason for run in rejection.values()] == [KEY_SUPERSEDED]
     region.write_policy("region-a", "v2")
     root.receive_from(region)
     assert version(root) == "v2"

@@ -54,8 +54,8 @@ def repair_and_reconnect(side: SessionEnd, other: SessionEnd) -> tuple[SessionEn
     controller.go_on_after(controller.identity.incarnation)
     if side.session.peer_role.value == "parent":
         return connect_and_sync(controller, other.controller)
-    below, above = connect_and_sync(other.controller, controller)
-    return above, below
+    child_end, parent_end = connect_and_sync(other.controller, controller)
+    return parent_end, child_end
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
@@ -65,8 +65,8 @@ def test_lost_events_are_recovered(root: MemoryController, region: MemoryControl
     end = forget(controller, "v1", "v2")
     connect_and_sync(region, root)
     controller.set_back(end)
-    below, above = connect_and_sync(region, root)
-    side = below if controller is region else above
+    child_end, parent_end = connect_and_sync(region, root)
+    side = child_end if controller is region else parent_end
     assert side.comparison is not None
     assert side.comparison.lost_incarnation == "1"
     assert side.live == 0
@@ -99,8 +99,8 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     controller.set_back(end)
     forget(controller, "w1", "w2", "w3")
     controller.go_on_after("1")
-    below, above = connect_and_sync(region, root)
-    side, other = (below, above) if controller is region else (above, below)
+    child_end, parent_end = connect_and_sync(region, root)
+    side, other = (child_end, parent_end) if controller is region else (parent_end, child_end)
     assert side.comparison is not None
     stream = stream_of(controller)
     assert kept_sequences(side.comparison.local_truncations) == {stream: controller.state.received(stream) - 3}
@@ -138,9 +138,9 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
     region.set_back(end + 217)
     forget(region, *(f"w{n}" for n in range(40)))
     region.go_on_after("1")
-    below, _ = connect_and_sync(region, root)
-    assert below.comparison is not None
-    assert kept_sequences(below.comparison.local_truncations) == {stream_of(region): 217}
+    child_end, _ = connect_and_sync(region, root)
+    assert child_end.comparison is not None
+    assert kept_sequences(child_end.comparison.local_truncations) == {stream_of(region): 217}
 
 
 @pytest.fixture
@@ -167,9 +167,9 @@ def give_up_a_version(
     repair_and_reconnect(*reversed(connect_and_sync(zone, region)))
     assert policy_versions(region, "region-a") == {"v2", "w3"}
 
-    below, _ = connect_and_sync(region, root)
-    assert below.comparison is not None
-    found, stream = below.comparison, stream_of(region)
+    child_end, _ = connect_and_sync(region, root)
+    assert child_end.comparison is not None
+    found, stream = child_end.comparison, stream_of(region)
     fork = found.local_truncations[stream].sequence
     adopted_offset = found.adopted_offset if is_pinned else None
     region.submit(lambda p: truncate(p, found.local_truncations, root.name, adopted_offset))
@@ -184,9 +184,9 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
 ) -> None:
     stream, fork = give_up_a_version(root, region, zone, is_pinned=is_pinned)
     # The child is faster than the parent.
-    _, above = connect_and_sync(zone, region)
-    assert above.comparison is not None
-    assert (above.comparison.local_truncations, above.comparison.peer_truncations) == ({}, {stream: fork})
+    _, parent_end = connect_and_sync(zone, region)
+    assert parent_end.comparison is not None
+    assert (parent_end.comparison.local_truncations, parent_end.comparison.peer_truncations) == ({}, {stream: fork})
     zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal(sequence=fork)}, region.name))
     connect_and_sync(zone, region)
     connect_and_sync(region, root)
@@ -247,11 +247,11 @@ def test_own_events_that_arrive_before_their_key_are_resent(root: MemoryControll
     assert policy_versions(root, "region-b") == {"v1"}
 
     fresh = MemoryController(lost.name, "region-b", root.root_signer, incarnation="2")
-    below, above = open_session(fresh, root)
-    above.commits_a_reading = 1
-    exchange_frames(below, above)
-    assert below.receipts.count(Receipt.KEY_AWAITED) == 1
-    assert below.closed is not None
+    child_end, parent_end = open_session(fresh, root)
+    parent_end.commits_a_reading = 1
+    exchange_frames(child_end, parent_end)
+    assert child_end.receipts.count(Receipt.KEY_AWAITED) == 1
+    assert child_end.closed is not None
     connect_and_sync(fresh, root)
     assert policy_versions(fresh, "region-b") == {"v1"}
 
@@ -277,13 +277,13 @@ def test_child_must_prove_events_that_it_claims_the_parent_lost(
 def test_parent_cannot_truncate_streams_written_downstream(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connect_and_sync(region, root)
-    said = sync_pb2.Truncate()
-    said.streams.add(stream=stream_to_message(stream_of(region)), sequence=0)
+    truncate = sync_pb2.Truncate()
+    truncate.streams.add(stream=stream_to_message(stream_of(region)), sequence=0)
     with pytest.raises(PeerError, match="was written in this subtree"):
-        continue_fork_search(plan_parent_truncations(region.state, said), region.read)
-    said = sync_pb2.Truncate()
-    said.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
-    found = continue_fork_search(plan_parent_truncations(region.state, said), region.read)
+        continue_fork_search(plan_parent_truncations(region.state, truncate), region.read)
+    truncate = sync_pb2.Truncate()
+    truncate.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
+    found = continue_fork_search(plan_parent_truncations(region.state, truncate), region.read)
     assert kept_sequences(found) == {stream_of(root): 0}
 
 
@@ -304,8 +304,8 @@ def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     """Numbers of events are what writers say they have seen, and a number stood for two events for a while."""
     write_two_versions(region, root)
     region.write_policy("region-a", "x1")
-    below, above = connect_and_sync(region, root)
-    repair_and_reconnect(below, above)
+    child_end, parent_end = connect_and_sync(region, root)
+    repair_and_reconnect(child_end, parent_end)
     assert [o.write.body().version for o in region.state.reappend_queue.masked_writes.values()] == ["v1"]
     region.submit(reappend_masked)
     assert not region.state.reappend_queue
@@ -396,12 +396,12 @@ def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     if is_delivered:
         connect_and_sync(region, root)
 
-    below, above = connect_and_sync(zone, region)
-    repair_and_reconnect(above, below)
+    child_end, parent_end = connect_and_sync(zone, region)
+    repair_and_reconnect(parent_end, child_end)
     connect_and_sync(region, root)
     root.go_on_after("1")
-    below, above = connect_and_sync(region, root)
-    repair_and_reconnect(above, below)
+    child_end, parent_end = connect_and_sync(region, root)
+    repair_and_reconnect(parent_end, child_end)
     root.submit(reappend_masked)
     connect_and_sync(region, root)
     assert policy_versions(root, "region-a") == policy_versions(region, "region-a")

@@ -177,7 +177,7 @@ def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
 
     reconcile(root)
 
-    assert lost.body() in [each.body() for each in root.state.siblings(key)]
+    assert lost.body() in [sibling.body() for sibling in root.state.siblings(key)]
 
 
 def test_the_writes_of_a_child_cause_no_work(root: MemoryController, zone: MemoryController) -> None:

@@ -74,14 +74,14 @@ def merge_all(writes: list[Write]) -> Siblings:
 @st.composite
 def histories(draw: st.DrawFn) -> list[Write]:
     """Writes as controllers really make them: each sees what has reached it, and numbers its own densely."""
-    chance = random.Random(draw(st.integers(0, 2**32)))
+    rng = random.Random(draw(st.integers(0, 2**32)))
     origins = [A, B, C, Origin("a", "2")]
     here: dict[Origin, list[Write]] = {origin: [] for origin in origins}
     made: list[Write] = []
     for _ in range(draw(st.integers(1, 14))):
-        origin = chance.choice(origins)
-        if made and chance.random() < 0.5:
-            source = chance.choice(origins)
+        origin = rng.choice(origins)
+        if made and rng.random() < 0.5:
+            source = rng.choice(origins)
             here[origin].extend(w for w in here[source] if w not in here[origin])
         seen = merge_all(here[origin])
         sequence = 1 + sum(w.origin == origin for w in made)
@@ -89,9 +89,9 @@ def histories(draw: st.DrawFn) -> list[Write]:
             origin,
             sequence,
             context_after(seen),
-            stamp=chance.randrange(4),
-            term=(1, chance.randrange(3)),
-            unconfirmed=chance.random() < 0.4,
+            stamp=rng.randrange(4),
+            term=(1, rng.randrange(3)),
+            unconfirmed=rng.random() < 0.4,
         )
         here[origin].append(fresh)
         made.append(fresh)

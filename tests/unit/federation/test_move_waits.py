@@ -143,7 +143,7 @@ def test_move_can_be_cancelled_although_its_source_is_no_longer_declared() -> No
 
     root.submit(lambda p: moves.advance(p, move, moves.MoveTrigger.CANCEL))
 
-    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
+    assert [MovePhase(other_move.phase) for other_move in get_known_moves(root.state)] == [MovePhase.CANCELLED]
 
 
 def test_moves_get_unused_ids_after_a_stolen_predecessor_took_the_highest() -> None:

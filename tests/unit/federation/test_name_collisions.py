@@ -209,7 +209,7 @@ def test_bundle_is_imported_without_its_losing_claim(
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
     assert policy_versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
-    assert all(each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted))
+    assert all(position.stream.domain != "staging" for position in stream_positions(root.state, scope.is_accepted))
 
 
 def test_key_for_an_upstream_controller_id_is_declined(root: MemoryController, b: MemoryController) -> None:
@@ -241,15 +241,15 @@ def test_stored_stream_count_never_closes_a_session(
 def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_session(
     root: MemoryController, b: MemoryController
 ) -> None:
-    below, above = open_session(b, root)
-    above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
+    child_end, parent_end = open_session(b, root)
+    parent_end.take(sync_pb2.Frame.FromString(child_end.outgoing.popleft()))
     stream = stream_to_message(StreamId("zone", Origin(root.name, "1"), Lane.CONTROL))
-    below.take(sync_pb2.Frame.FromString(above.outgoing.popleft()))
-    above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
+    child_end.take(sync_pb2.Frame.FromString(parent_end.outgoing.popleft()))
+    parent_end.take(sync_pb2.Frame.FromString(child_end.outgoing.popleft()))
     named = sync_pb2.StreamPosition(stream=stream, sequence=3, chain_hash=bytes(32))
-    above.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[named])))
-    exchange_frames(below, above)
-    assert (above.closed, above.live) == (None, 1)
+    parent_end.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[named])))
+    exchange_frames(child_end, parent_end)
+    assert (parent_end.closed, parent_end.live) == (None, 1)
 
 
 def test_pending_streams_of_one_child_do_not_block_other_children(

@@ -21,16 +21,16 @@ DOMAIN = "region-a"
 REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 
 
-def report(below: SessionEnd, above: SessionEnd) -> None:
-    state = node_pb2.ActualState(components=running_app(f"1.{len(below.controller.commits)}"))
-    below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
-    below.carry_out(below.session.on_commit(below.now_ms, is_routine=True))
-    exchange_frames(below, above)
+def report(child_end: SessionEnd, parent_end: SessionEnd) -> None:
+    state = node_pb2.ActualState(components=running_app(f"1.{len(child_end.controller.commits)}"))
+    child_end.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
+    child_end.carry_out(child_end.session.on_commit(child_end.now_ms, is_routine=True))
+    exchange_frames(child_end, parent_end)
 
 
-def has_all(below: SessionEnd, above: SessionEnd) -> bool:
-    streams = below.controller.state.streams
-    return all(above.controller.state.received(s) == held.received for s, held in streams.items())
+def has_all(child_end: SessionEnd, parent_end: SessionEnd) -> bool:
+    streams = child_end.controller.state.streams
+    return all(parent_end.controller.state.received(s) == stream_state.received for s, stream_state in streams.items())
 
 
 def test_only_report_only_commits_may_be_delayed() -> None:
@@ -42,20 +42,20 @@ def test_only_report_only_commits_may_be_delayed() -> None:
 def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
     root: MemoryController, region: MemoryController
 ) -> None:
-    below, above = connect_and_sync(region, root)
-    below.commits_a_reading = 100
+    child_end, parent_end = connect_and_sync(region, root)
+    child_end.commits_a_reading = 100
     for _ in range(BURST):
-        report(below, above)
-        assert has_all(below, above)
-    below.sent.clear()
+        report(child_end, parent_end)
+        assert has_all(child_end, parent_end)
+    child_end.sent.clear()
     for _ in range(3):
         for _ in range(20):
-            report(below, above)
-        below.tick()
-    assert [len(run.events) for run in below.runs_sent()] == [20, 20, 20]
-    below.tick()
-    report(below, above)
-    assert has_all(below, above)
+            report(child_end, parent_end)
+        child_end.tick()
+    assert [len(run.events) for run in child_end.runs_sent()] == [20, 20, 20]
+    child_end.tick()
+    report(child_end, parent_end)
+    assert has_all(child_end, parent_end)
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
@@ -63,31 +63,31 @@ def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
 def test_tick_or_other_write_flushes_all_paced_reports(
     root: MemoryController, region: MemoryController, steps: list[tuple[int, bool]]
 ) -> None:
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     for reports, is_tick in steps:
         for _ in range(reports):
-            report(below, above)
+            report(child_end, parent_end)
         if is_tick:
-            below.tick()
+            child_end.tick()
         else:
             write_node(region, DOMAIN)
-            below.wake()
-        exchange_frames(below, above)
-        assert has_all(below, above)
-        assert below.session.is_in_sync
+            child_end.wake()
+        exchange_frames(child_end, parent_end)
+        assert has_all(child_end, parent_end)
+        assert child_end.session.is_in_sync
 
 
 @pytest.mark.parametrize(("is_routine", "frames"), [(True, 1), (False, 2)])
 def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledgements(
     root: MemoryController, region: MemoryController, is_routine: bool, frames: int
 ) -> None:
-    below, _ = connect_and_sync(region, root)
-    below.sent.clear()
+    child_end, _ = connect_and_sync(region, root)
+    child_end.sent.clear()
     command = facts_pb2.CommandFact(command_id="c1")
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
     write_node(region, DOMAIN, size=2 * SHARED_BYTES)
 
-    below.carry_out(below.session.on_commit(below.now_ms, is_routine=is_routine))
+    child_end.carry_out(child_end.session.on_commit(child_end.now_ms, is_routine=is_routine))
 
-    assert below.kinds_sent() == ["runs"] * frames
-    assert [Lane(run.stream.lane) for run in below.runs_sent()] == [Lane.CONTROL, Lane.STATE]
+    assert child_end.kinds_sent() == ["runs"] * frames
+    assert [Lane(run.stream.lane) for run in child_end.runs_sent()] == [Lane.CONTROL, Lane.STATE]

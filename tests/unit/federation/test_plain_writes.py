@@ -86,17 +86,17 @@ class StateWithoutPlainWrites(FederationState):
 
 
 def draft(proposal: Proposal, drafts: Sequence[DraftedWrite]) -> None:
-    for each in drafts:
-        claimed = (Dot(proposal.identity.origin, each.claimed),) if each.claimed else None
+    for draft in drafts:
+        claimed = (Dot(proposal.identity.origin, draft.claimed),) if draft.claimed else None
         proposal.write(
             ZONE,
-            each.subject,
-            each.aspect,
-            BODIES[each.aspect][each.value],
+            draft.subject,
+            draft.aspect,
+            BODIES[draft.aspect][draft.value],
             principal="user:a",
-            request_id=each.request_id,
-            request_digest=b"8 bytes." if each.request_id else b"",
-            unconfirmed=each.unconfirmed,
+            request_id=draft.request_id,
+            request_digest=b"8 bytes." if draft.request_id else b"",
+            unconfirmed=draft.unconfirmed,
             context=claimed,
         )
 

@@ -46,7 +46,7 @@ class Fleet:
 
     def winners(self) -> set[str]:
         """The policy's value at the root and at the zone."""
-        found = [place.state.winner(POLICY) for place in (self.root, self.zone)]
+        found = [controller.state.winner(POLICY) for controller in (self.root, self.zone)]
         return {write.body().version for write in found if write is not None}
 
     def transfer(self, to: MemoryController) -> None:
@@ -133,9 +133,9 @@ def test_restored_checkpoint_has_the_same_winner(fleet: Fleet) -> None:
     assert winner.body().version == "the master's"
 
 
-def set_version(place: MemoryController, domain: str, version: str, **claims: Any) -> None:
+def set_version(controller: MemoryController, domain: str, version: str, **claims: Any) -> None:
     """Sets the target version of a node."""
-    place.submit(
+    controller.submit(
         lambda p: p.write(
             domain, NODE, DESIRED_STATE, node_pb2.DesiredState(components=app(version)), principal="user:test", **claims
         )
@@ -162,9 +162,9 @@ def with_node(fleet: Fleet) -> Fleet:
     return fleet
 
 
-def version_at(place: MemoryController, domain: str) -> str:
+def version_at(controller: MemoryController, domain: str) -> str:
     """The target version that counts."""
-    winner = place.state.winner(Key(domain, NODE, DESIRED_STATE))
+    winner = controller.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
     return str(winner.body().components["app"].target_version)
 
@@ -185,9 +185,9 @@ def test_winner_is_unchanged_by_a_move(with_node: Fleet, transferred: bool) -> N
     assert version_at(fleet.root, ZONE) == "the master's"
     move(fleet)
     fleet.sync()
-    for place in (fleet.root, fleet.other):
-        assert version_at(place, OTHER) == "the master's"
-        assert len(place.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
+    for controller in (fleet.root, fleet.other):
+        assert version_at(controller, OTHER) == "the master's"
+        assert len(controller.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
 
 
 def test_late_write_to_a_moved_node_loses_to_its_new_master(with_node: Fleet) -> None:
@@ -199,5 +199,5 @@ def test_late_write_to_a_moved_node_loses_to_its_new_master(with_node: Fleet) ->
     set_version(fleet.root, ZONE, "late")
     assert fleet.root.submit(lambda p: copy_late_writes(p, NODE)) == 1
     fleet.sync()
-    for place in (fleet.root, fleet.other):
-        assert version_at(place, OTHER) == "the new master's"
+    for controller in (fleet.root, fleet.other):
+        assert version_at(controller, OTHER) == "the new master's"

@@ -99,10 +99,10 @@ def test_run_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryC
 def rejection_reason(controller: MemoryController, run: event_pb2.Run) -> str:
     """Why a run is kept without effect."""
     assert controller.submit(lambda p: p.receive("a peer", run)) is Receipt.QUARANTINED
-    [refused] = controller.commits[-1].quarantined
-    assert refused.peer == "a peer"
-    assert refused.run.stream == run.stream
-    return refused.reason
+    [rejection] = controller.commits[-1].quarantined
+    assert rejection.peer == "a peer"
+    assert rejection.run.stream == run.stream
+    return rejection.reason
 
 
 def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, region: MemoryController) -> None:

@@ -96,7 +96,7 @@ def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_fr
     tree = CompromisedTree()
     stolen, zone, domain = tree.region, tree.zone, tree.region.identity.domain
     writer = tree.root if truncated_writer == "root" else stolen
-    ends = {each: event_pb2.Seal() for each in writer.state.own_streams()}
+    ends = {stream: event_pb2.Seal() for stream in writer.state.own_streams()}
     zone.submit(lambda p: truncate(p, ends, stolen.name))
     region = replace(tree.root, stolen)
     connect_and_sync(region, tree.root)

@@ -52,8 +52,8 @@ def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: C
     tree.region.expel(tree.zone.name, {stream_of(tree.zone): position})
 
     assert winning_version(tree.region.state) == "honest"
-    held = tree.region.state.streams[stream_of(tree.zone)]
-    assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_SEALED")
+    stream_state = tree.region.state.streams[stream_of(tree.zone)]
+    assert (stream_state.applied, stream_state.received, stream_state.quarantine_reason) == (1, 2, "STREAM_SEALED")
 
 
 def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: CompromisedTree) -> None:
@@ -105,8 +105,8 @@ def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: Compr
 
     assert winning_version(tree.region.state, key) == ""
     assert "evil" not in tree.region.state.authority.records
-    held = tree.region.state.streams[stream_of(evil)]
-    assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
+    stream_state = tree.region.state.streams[stream_of(evil)]
+    assert (stream_state.applied, stream_state.waiting_reason) == (0, "KEY_UNKNOWN")
 
 
 def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: CompromisedTree) -> None:
@@ -119,8 +119,8 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Compr
     tree.root.receive_from(tree.region)
     assert winning_version(tree.root.state) == ""
     others = {
-        stream: (held.received, held.chain_hash)
-        for stream, held in tree.root.state.streams.items()
+        stream: (stream_state.received, stream_state.chain_hash)
+        for stream, stream_state in tree.root.state.streams.items()
         if stream.origin.controller == tree.region.name and stream.domain == "region-a"
     }
     zone_control = StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
@@ -137,14 +137,14 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Compromis
     observer = tree.observer()
     observer.receive_from(tree.root)
     observer.receive_from(tree.region)
-    told = [
+    local_events = [
         event_pb2.Event(
             stamp=number, subject="policies/p9", policy=policy_pb2.PolicySpec(version="evil")
         ).SerializeToString()
         for number in (1, 2)
     ]
     chain = chain_start(stream)
-    for number, event in enumerate(told, 1):
+    for number, event in enumerate(local_events, 1):
         chain = extend_chain(chain, [event])
         run = event_pb2.Run(
             stream=stream_to_message(stream),
@@ -218,8 +218,8 @@ def test_revocation_from_downstream_is_rejected(
     sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation="1", reason="x")
     writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x"))
     tree.root.receive_from(writer)
-    held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
-    assert held.quarantine_reason == reason
+    stream_state = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
+    assert stream_state.quarantine_reason == reason
     assert tree.root.state.validity.restrictions.revoked_incarnation(whose) == ""
 
 
@@ -315,24 +315,24 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
 # Any order.
 
 
-def history(chance: random.Random) -> CompromisedTree:
+def history(rng: random.Random) -> CompromisedTree:
     """A tree in which keys change, a zone is taken over, sealed and goes on."""
     tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
     branch = child_controller(zone, "branch-control", "branch")
 
     def write(by: MemoryController, domain: str) -> None:
-        by.write_policy(domain, f"v{chance.random()}", subject=f"policies/p{chance.randrange(2)}")
+        by.write_policy(domain, f"v{rng.random()}", subject=f"policies/p{rng.randrange(2)}")
 
     def sync() -> None:
         for above, below in ((root, region), (region, zone), (zone, branch)):
             above.receive_from(below)
             below.receive_from(above)
 
-    for _ in range(chance.randrange(2, 12)):
-        action = chance.randrange(7)
+    for _ in range(rng.randrange(2, 12)):
+        action = rng.randrange(7)
         if action == 0:
-            owner, parent = chance.choice([(root, None), (region, root), (zone, region), (branch, zone)])
+            owner, parent = rng.choice([(root, None), (region, root), (zone, region), (branch, zone)])
             owner.change_key(parent)
         elif action == 1:
             sync()
@@ -343,13 +343,13 @@ def history(chance: random.Random) -> CompromisedTree:
         else:
             write(zone, ZONE)
     region.receive_from(zone)
-    held = region.state.streams
+    stream_state = region.state.streams
     positions = {
-        stream: (held[stream].received, held[stream].chain_hash)
-        for stream in held
-        if stream.origin.controller == zone.name and chance.random() < 0.8
+        stream: (stream_state[stream].received, stream_state[stream].chain_hash)
+        for stream in stream_state
+        if stream.origin.controller == zone.name and rng.random() < 0.8
     }
-    for _ in range(chance.randrange(3)):
+    for _ in range(rng.randrange(3)):
         write(zone, ZONE)
         write(branch, "branch")
     region.expel(zone.name, positions)
@@ -359,12 +359,12 @@ def history(chance: random.Random) -> CompromisedTree:
     zone.receive_from(region)
     zone.go_on()
     write(zone, ZONE)
-    if chance.random() < 0.4:
+    if rng.random() < 0.4:
         root.receive_from(region)
         streams = {
             stream: (held.received, held.chain_hash)
             for stream, held in root.state.streams.items()
-            if stream.origin.controller == region.name and chance.random() < 0.7
+            if stream.origin.controller == region.name and rng.random() < 0.7
         }
         write(region, ZONE)
         root.expel(region.name, streams)
@@ -379,13 +379,13 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
     branch = tree.branch  # type: ignore[attr-defined]
     writers = [tree.root, tree.region, tree.zone, branch]
     outcomes = []
-    for chance in (random.Random(order), random.Random(order + 1)):
+    for rng in (random.Random(order), random.Random(order + 1)):
         streams: dict[StreamId, list[event_pb2.Run]] = {}
         for run in runs_of(*writers):
             streams.setdefault(stream_from_message(run.stream), []).append(run)
         observer = tree.observer()
         while streams:
-            stream = chance.choice(sorted(streams))
+            stream = rng.choice(sorted(streams))
             receive_batch(observer, streams[stream].pop(0))
             if not streams[stream]:
                 del streams[stream]
@@ -401,12 +401,12 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
 @examples(percent=30)
 @given(st.integers(0, 2**32))
 def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None:
-    chance = random.Random(seed)
-    tree = history(chance)
+    rng = random.Random(seed)
+    tree = history(rng)
     branch = tree.branch  # type: ignore[attr-defined]
     observer = tree.observer()
     runs = runs_of(tree.root, tree.region, tree.zone, branch)
-    for run in sorted(runs, key=lambda run: (run.first_sequence, chance.random())):
+    for run in sorted(runs, key=lambda run: (run.first_sequence, rng.random())):
         receive_batch(observer, run)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
@@ -414,8 +414,8 @@ def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None
     store.follow(state)
     for commit in observer.commits:
         store.record_commit(state.apply(commit.offset, commit))
-        if chance.random() < 0.2:
-            store.store(lambda: chance.random() < 0.5)
+        if rng.random() < 0.2:
+            store.store(lambda: rng.random() < 0.5)
             state = store.restored(FederationState(*fresh))
             for later in observer.commits[state.next_offset : commit.offset + 1]:
                 store.record_commit(state.apply(later.offset, later))

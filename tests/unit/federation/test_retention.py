@@ -127,8 +127,8 @@ def test_peer_offline_beyond_retention_gets_current_values(root: MemoryControlle
     for number in range(9):
         report(region, f"v{number}", node=f"n{number % 2}")
     keep_days(region, 1)
-    _, above = connect_and_sync(region, root)
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    _, parent_end = connect_and_sync(region, root)
+    assert set(parent_end.receipts) == {Receipt.ACCEPTED}
     ours = {key: raw for key, raw in view(region.state).items() if key.domain == "region-a"}
     theirs = {key: raw for key, raw in view(root.state).items() if key.domain == "region-a"}
     assert ours == theirs
@@ -204,7 +204,8 @@ def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
     [run] = region.commits[-1].runs
     run.events[0] = PRUNED_EVENT
     positions = {
-        each: (progress.received, progress.chain_hash) for each, progress in region.state.own_streams().items()
+        stream_id: (progress.received, progress.chain_hash)
+        for stream_id, progress in region.state.own_streams().items()
     }
     root.expel(region.name, positions)
 
@@ -419,15 +420,15 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
 ) -> None:
     region.receive_from(root)
     value = report(region, "v1")
-    for each in (root, region):
-        each.go_on_after("1")
+    for controller in (root, region):
+        controller.go_on_after("1")
     wanted = [dot_to_message(value.dot), dot_to_message(Dot(region.identity.origin, 1_000))]
     request = event_pb2.PrunedValueRequest(subject=value.subject, aspect=value.aspect, wanted=wanted)
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     region.submit(lambda p: p.write(*key, request, principal="x"))
     root.receive_from(region)
 
-    assert [recover_pruned_values(each) for each in (root, region, region)] == [0, 1, 0]
+    assert [recover_pruned_values(other_controller) for other_controller in (root, region, region)] == [0, 1, 0]
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
@@ -458,7 +459,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     for run in (zone.commits[-1].runs[0], collapsed):
         region.submit(partial(receive_on_link, scope=scope, run=run))
 
-    below, _ = connect_and_sync(region, root)
+    child_end, _ = connect_and_sync(region, root)
 
-    assert below.comparison is not None
-    assert below.comparison.local_truncations[reports_of(zone)].sequence == 1
+    assert child_end.comparison is not None
+    assert child_end.comparison.local_truncations[reports_of(zone)].sequence == 1

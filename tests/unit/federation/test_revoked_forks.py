@@ -44,17 +44,17 @@ def forked_tree(lost_writes: int) -> CompromisedTree:
 def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -> None:
     tree = forked_tree(lost_writes)
     tree.region.expel(tree.zone.name)
-    _, above = connect_and_sync(tree.region, tree.root)
-    assert set(above.receipts) == {Receipt.ACCEPTED}
-    assert above.closed or above.session.scope.state.validity.needs_rebuild
+    _, parent_end = connect_and_sync(tree.region, tree.root)
+    assert set(parent_end.receipts) == {Receipt.ACCEPTED}
+    assert parent_end.closed or parent_end.session.scope.state.validity.needs_rebuild
 
-    below, above = connect_and_sync(tree.region, tree.root)
-    found = above.comparison
-    assert below.comparison is None
+    child_end, parent_end = connect_and_sync(tree.region, tree.root)
+    found = parent_end.comparison
+    assert child_end.comparison is None
     assert found is not None
     tree.root.submit(lambda p: truncate(p, found.local_truncations, tree.region.name, found.adopted_offset))
 
-    assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
+    assert not parent_end.session.scope.state.validity.invalidations_to_preload().contradicted
     assert all(side.session.is_in_sync for side in connect_and_sync(tree.region, tree.root))
     assert winning_version(tree.root.state) == "new2"
     assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]
@@ -112,20 +112,20 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     region.go_on()
     held = stream_positions(tree.zone.state, lambda _: True)
 
-    _, above = connect_and_sync(tree.zone, region)
+    _, parent_end = connect_and_sync(tree.zone, region)
 
-    assert above.comparison is None
+    assert parent_end.comparison is None
 
     # Across an air gap, the manifest is enough.
-    detector = BundleForkDetector(above.session.scope, region.identity.incarnation)
+    detector = BundleForkDetector(parent_end.session.scope, region.identity.incarnation)
     continue_fork_search(detector.start(held, ()), region.read)
     continue_fork_search(detector.compare(), region.read)
     assert detector.resend_after == {stream: 0}
 
     # The session has told the zone of the revocation, so the zone fetches the valid version.
-    below, _ = connect_and_sync(tree.zone, region)
-    assert below.comparison is not None
-    assert list(below.comparison.local_truncations) == [stream]
+    child_end, _ = connect_and_sync(tree.zone, region)
+    assert child_end.comparison is not None
+    assert list(child_end.comparison.local_truncations) == [stream]
 
 
 @pytest.mark.parametrize("has_seen_genuine", [False, True])

@@ -63,9 +63,9 @@ def tampered_copy(succession: signing_key_pb2.RootSuccession, **fields: object) 
 
 
 def rejection_reason(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
-    with pytest.raises(InvalidRootChain) as refused:
+    with pytest.raises(InvalidRootChain) as exc_info:
         check_chain(VERIFIER, chain)
-    return refused.value.rejection
+    return exc_info.value.rejection
 
 
 # A chain by itself.
@@ -85,11 +85,11 @@ def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
     assert rejection_reason([tampered_copy(good, acceptance=b"")]) is RejectionReason.SIGNATURE_INVALID
     swapped = tampered_copy(good, endorsement=good.acceptance, acceptance=good.endorsement)
     assert rejection_reason([swapped]) is RejectionReason.SIGNATURE_INVALID
-    said = b"".join(((1).to_bytes(4, "big"), good.old_public_key, good.new_public_key, good.genesis_hash))
-    check_chain(VERIFIER, [tampered_copy(good, endorsement=R0.sign(ENDORSEMENT_TAG + said))])
-    of_the_other_part = tampered_copy(good, endorsement=R0.sign(ACCEPTANCE_TAG + said))
+    signed_part = b"".join(((1).to_bytes(4, "big"), good.old_public_key, good.new_public_key, good.genesis_hash))
+    check_chain(VERIFIER, [tampered_copy(good, endorsement=R0.sign(ENDORSEMENT_TAG + signed_part))])
+    of_the_other_part = tampered_copy(good, endorsement=R0.sign(ACCEPTANCE_TAG + signed_part))
     assert rejection_reason([of_the_other_part]) is RejectionReason.SIGNATURE_INVALID
-    by_another = tampered_copy(good, endorsement=thief.sign(ENDORSEMENT_TAG + said))
+    by_another = tampered_copy(good, endorsement=thief.sign(ENDORSEMENT_TAG + signed_part))
     assert rejection_reason([by_another]) is RejectionReason.SIGNATURE_INVALID
 
 
@@ -155,20 +155,20 @@ def test_chain_length_is_limited() -> None:
 
 def test_bit_flip_never_yields_a_different_valid_succession() -> None:
     """Whatever is turned in a chain's bytes, it says the same as before, or is refused."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     data = signing_key_pb2.RootChain(successions=chain_of(R0, R1, R2)).SerializeToString()
-    expected = [statement(each) for each in signing_key_pb2.RootChain.FromString(data).successions]
+    expected = [statement(succession) for succession in signing_key_pb2.RootChain.FromString(data).successions]
     for _ in range(600):
         bits = bytearray(data)
-        for _ in range(chance.randint(1, 3)):
-            bits[chance.randrange(len(bits))] ^= 1 << chance.randrange(8)
+        for _ in range(rng.randint(1, 3)):
+            bits[rng.randrange(len(bits))] ^= 1 << rng.randrange(8)
         try:
             chain = signing_key_pb2.RootChain.FromString(bytes(bits)).successions
             check_chain(VERIFIER, chain)
         except (DecodeError, InvalidRootChain):
             continue
-        said = [statement(each) for each in chain]
-        assert said == expected[: len(said)]
+        statements = [statement(link) for link in chain]
+        assert statements == expected[: len(statements)]
 
 
 def statement(succession: signing_key_pb2.RootSuccession) -> tuple[int, bytes, bytes, bytes]:
@@ -190,9 +190,9 @@ def test_every_root_in_a_chain_endorses_only_its_genesis() -> None:
 
 
 def test_chain_without_the_configured_root_is_rejected() -> None:
-    with pytest.raises(InvalidRootChain) as refused:
+    with pytest.raises(InvalidRootChain) as exc_info:
         RootChain(VERIFIER, R3.public_key, chain_of(R0, R1))
-    assert refused.value.rejection is RejectionReason.FOREIGN
+    assert exc_info.value.rejection is RejectionReason.FOREIGN
 
 
 def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
@@ -239,12 +239,12 @@ def test_peer_chain_is_compared_with_the_local_chain() -> None:
     assert alone.find_mismatch(chain_of(R1, R2)) is RootChainMismatch.FOREIGN
     assert alone.find_mismatch(chain_of(R0, R1, genesis=OTHER_GENESIS)) is RootChainMismatch.FOREIGN
     assert alone.find_mismatch(chain_of(R3, R0)) is RootChainMismatch.FORKED
-    told = RootChain(VERIFIER, R1.public_key, whole)
-    assert told.find_mismatch(whole) is None
-    assert told.find_mismatch(whole[:1]) is None, "the other has not heard of all"
-    assert told.find_mismatch([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
-    assert told.find_mismatch(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
-    assert told.find_mismatch(fork) is RootChainMismatch.FOREIGN
+    root_chain = RootChain(VERIFIER, R1.public_key, whole)
+    assert root_chain.find_mismatch(whole) is None
+    assert root_chain.find_mismatch(whole[:1]) is None, "the other has not heard of all"
+    assert root_chain.find_mismatch([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
+    assert root_chain.find_mismatch(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
+    assert root_chain.find_mismatch(fork) is RootChainMismatch.FOREIGN
     unaudited = RootChain(VERIFIER, R1.public_key)
     assert unaudited.find_mismatch(whole) is RootChainMismatch.NEEDED_HERE
     assert unaudited.find_mismatch(fork) is RootChainMismatch.FOREIGN
@@ -285,11 +285,11 @@ def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
         zone.receive_from(root)
         assert zone.state.authority.get_path(ROOT) is None
         assert zone.state.streams[GLOBAL].waiting_reason == ROOT_UNKNOWN
-        told = MemoryController("zone-control", "zone", given, root_chain=chain)
-        told.receive_from(root)
-        assert told.state.authority.get_path(ROOT) == (ROOT,)
-        assert told.state.streams[GLOBAL].waiting_reason == ""
-        assert told.state.keys.roots.successions == chain
+        informed = MemoryController("zone-control", "zone", given, root_chain=chain)
+        informed.receive_from(root)
+        assert informed.state.authority.get_path(ROOT) == (ROOT,)
+        assert informed.state.streams[GLOBAL].waiting_reason == ""
+        assert informed.state.keys.roots.successions == chain
 
 
 def test_root_controller_continues_under_the_new_root() -> None:
@@ -326,9 +326,9 @@ def test_succession_from_a_hostile_root_controller_is_stored_without_effect(wron
         root.state_succession(good)
     root.state_succession(bad)
     zone.receive_from(root)
-    held = zone.state.streams[GLOBAL]
-    assert held.quarantine_reason == wrong.value
-    assert held.applied == held.received - 1
+    stream_state = zone.state.streams[GLOBAL]
+    assert stream_state.quarantine_reason == wrong.value
+    assert stream_state.applied == stream_state.received - 1
     assert zone.last_applied is not None
     assert (GLOBAL, wrong.value) in zone.last_applied.quarantined
     expected = new if wrong is RejectionReason.FORKED else root.root_signer

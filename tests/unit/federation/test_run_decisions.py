@@ -45,8 +45,8 @@ def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Compr
 def test_discarded_run_has_no_effect_and_does_not_block_later_runs(tree: CompromisedTree) -> None:
     run = held_by_old_key(tree)
     write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
-    held = tree.region.state.streams[stream_from_message(run.stream)]
-    assert (held.applied, held.skipped, len(held.waiting)) == (1, [(1, 1)], 0)
+    stream_state = tree.region.state.streams[stream_from_message(run.stream)]
+    assert (stream_state.applied, stream_state.skipped, len(stream_state.waiting)) == (1, [(1, 1)], 0)
     assert tree.region.state.winner(DESIRED) is None
 
 
@@ -69,8 +69,8 @@ def test_late_discard_undoes_applied_events(tree: CompromisedTree) -> None:
 def test_decision_about_different_events_has_no_effect(tree: CompromisedTree, changes: dict[str, object]) -> None:
     run = held_by_old_key(tree)
     write_batch_decision(tree.region, run, controller_pb2.BATCH_DECISION_ACCEPT, **changes)
-    held = tree.region.state.streams[stream_from_message(run.stream)]
-    assert (held.applied, held.quarantine_reason) == (0, "KEY_SUPERSEDED")
+    stream_state = tree.region.state.streams[stream_from_message(run.stream)]
+    assert (stream_state.applied, stream_state.quarantine_reason) == (0, "KEY_SUPERSEDED")
 
 
 def test_decision_from_downstream_is_rejected(tree: CompromisedTree) -> None:

@@ -20,8 +20,14 @@ def describe(state: FederationState) -> object:
         dict(state.domains_of_subject),
         {kind: list(domains) for kind, domains in state.table.domains_of_kind.items()},
         {
-            stream: (each.received, each.applied, len(each.waiting), len(each.index), state.limit(stream))
-            for stream, each in state.streams.items()
+            stream: (
+                stream_state.received,
+                stream_state.applied,
+                len(stream_state.waiting),
+                len(stream_state.index),
+                state.limit(stream),
+            )
+            for stream, stream_state in state.streams.items()
         },
         {domain: record.SerializeToString() for domain, record in state.authority.records.items()},
         {name: state.keys.count_keys(name) for name in ("global-control", "other-control")},

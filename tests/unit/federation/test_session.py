@@ -66,32 +66,32 @@ def test_new_child_learns_its_tree_position_and_both_sides_sync(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    below, above = connect_and_sync(region, root)
-    assert (below.session.phase, above.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
-    assert (below.live, above.live) == (1, 1)
+    child_end, parent_end = connect_and_sync(region, root)
+    assert (child_end.session.phase, parent_end.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
+    assert (child_end.live, parent_end.live) == (1, 1)
     assert region.state.authority.get_path("region-a") == (ROOT, "region-a")
     assert policy_versions(root, "region-a") == {"v1"}
-    assert below.session.is_in_sync
-    assert above.session.is_in_sync
-    assert (below.session.peer_in_sync, above.session.peer_in_sync) == (True, True)
+    assert child_end.session.is_in_sync
+    assert parent_end.session.is_in_sync
+    assert (child_end.session.peer_in_sync, parent_end.session.peer_in_sync) == (True, True)
 
 
 def test_opening_frames_are_sent_in_order(root: MemoryController, region: MemoryController) -> None:
-    below, above = connect_and_sync(region, root)
-    for side in (below, above):
+    child_end, parent_end = connect_and_sync(region, root)
+    for side in (child_end, parent_end):
         assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
 
 
 def test_new_commits_are_streamed_in_both_directions(root: MemoryController, region: MemoryController) -> None:
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     region.write_policy("region-a", "up")
-    below.wake()
+    child_end.wake()
     root.write_policy(ROOT, "down")
-    above.wake()
-    exchange_frames(below, above)
+    parent_end.wake()
+    exchange_frames(child_end, parent_end)
     assert policy_versions(root, "region-a") == {"up"}
     assert policy_versions(region, ROOT) == {"down"}
-    assert Receipt.GAP not in below.receipts + above.receipts
+    assert Receipt.GAP not in child_end.receipts + parent_end.receipts
 
 
 def test_both_sides_of_a_partition_converge_with_siblings_kept(
@@ -101,29 +101,29 @@ def test_both_sides_of_a_partition_converge_with_siblings_kept(
     region.write_policy("region-a", "of the region")
     root.write_policy("region-a", "of the root", unconfirmed=True)
 
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
 
     assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
     assert policy_versions(root, "region-a") == {"of the region", "of the root"}
     assert root.state.conflicts.unrecorded.keys() == region.state.conflicts.unrecorded.keys()
-    assert below.session.is_in_sync
-    assert above.session.is_in_sync
+    assert child_end.session.is_in_sync
+    assert parent_end.session.is_in_sync
 
 
 def test_new_session_resends_nothing(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connect_and_sync(region, root)
-    below, above = connect_and_sync(region, root)
-    assert below.runs_sent() == above.runs_sent() == []
-    assert below.session.is_in_sync
+    child_end, parent_end = connect_and_sync(region, root)
+    assert child_end.runs_sent() == parent_end.runs_sent() == []
+    assert child_end.session.is_in_sync
 
 
 def test_domains_in_sync_exchange_only_digests(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connect_and_sync(region, root)
     write_node(root, ROOT)
-    below, _ = connect_and_sync(region, root)
-    [positions] = [f.have_positions for f in below.sent if f.HasField("have_positions")]
+    child_end, _ = connect_and_sync(region, root)
+    [positions] = [f.have_positions for f in child_end.sent if f.HasField("have_positions")]
     assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
@@ -132,25 +132,27 @@ def test_session_resumes_after_an_interruption(root: MemoryController, region: M
     for number in range(30):
         write_node(region, "region-a", size=60_000)
         region.write_policy("region-a", f"v{number}")
-    cut, above = open_session(region, root)
+    cut, parent_end = open_session(region, root)
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
-    while cut.outgoing or above.outgoing:
+    while cut.outgoing or parent_end.outgoing:
         if root.state.received(stream) > 0:
             break
-        for one, other in ((cut, above), (above, cut)):
+        for one, other in ((cut, parent_end), (parent_end, cut)):
             if one.outgoing:
                 other.take(sync_pb2.Frame.FromString(one.outgoing.popleft()))
     reached = root.state.received(stream)
     assert 0 < reached < 30
 
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
 
     first = min(
-        run.first_sequence for run in below.runs_sent() if run.seal.sequence > reached and len(run.events[0]) > 50_000
+        run.first_sequence
+        for run in child_end.runs_sent()
+        if run.seal.sequence > reached and len(run.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
-    assert set(above.receipts) == {Receipt.ACCEPTED}
+    assert set(parent_end.receipts) == {Receipt.ACCEPTED}
 
 
 def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
@@ -190,13 +192,13 @@ def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root
 def test_a_child_cannot_ask_for_the_events_of_a_sibling(
     root: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def asking(*arguments: Any) -> sync_pb2.Hello:
+    def build_modified_hello(*arguments: Any) -> sync_pb2.Hello:
         """A hello with field 10, in which a child once named further domains."""
         hello = build_hello(*arguments)
         hello.MergeFromString(b"\x52\x08region-b")
         return hello
 
-    monkeypatch.setattr("federation.sync.session.build_hello", asking)
+    monkeypatch.setattr("federation.sync.session.build_hello", build_modified_hello)
     region = child_controller(root, "region-a-control", "region-a")
     other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")
@@ -207,26 +209,26 @@ def test_a_child_cannot_ask_for_the_events_of_a_sibling(
 
 def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     zone = child_controller(region, "edge-a1-control", "edge-a1")
-    below.wake()
+    child_end.wake()
     zone.write_policy("edge-a1", "v1")
     region.receive_from(zone)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert policy_versions(root, "edge-a1") == {"v1"}
-    assert Receipt.GAP not in above.receipts
-    assert above.closed is None
+    assert Receipt.GAP not in parent_end.receipts
+    assert parent_end.closed is None
 
 
 def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = connect_and_sync(region, root)
+    _, parent_end = connect_and_sync(region, root)
     region.write_policy("global", "intruding")
     runs = sync_pb2.Runs(runs=region.commits[-1].runs[:1])
 
-    above.take(sync_pb2.Frame(runs=runs))
+    parent_end.take(sync_pb2.Frame(runs=runs))
 
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "global" in above.closed.message
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
+    assert "global" in parent_end.closed.message

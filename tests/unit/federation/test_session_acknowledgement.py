@@ -19,94 +19,94 @@ def write_large_policy(region: MemoryController) -> None:
 
 def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
-    above.holds_ingests = True
+    child_end, parent_end = connect_and_sync(region, root)
+    parent_end.holds_ingests = True
     for _ in range(40):
         write_large_policy(region)
-    below.wake()
-    exchange_frames(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
 
-    in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
+    in_flight = sum(len(e) for run in child_end.runs_sent() for e in run.events)
     assert CREDIT_BYTES <= in_flight < CREDIT_BYTES + 256 * 1024
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 0
 
-    above.holds_ingests = False
-    for effect in above.held:
-        above.ingest(effect)
-    exchange_frames(below, above)
+    parent_end.holds_ingests = False
+    for effect in parent_end.held:
+        parent_end.ingest(effect)
+    exchange_frames(child_end, parent_end)
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.CONTROL)) == 40
-    assert below.session.is_in_sync
+    assert child_end.session.is_in_sync
 
 
 def test_peer_that_exceeds_its_credit_is_disconnected(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
-    above.holds_ingests = True
-    below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Nobody gave it that.
+    child_end, parent_end = connect_and_sync(region, root)
+    parent_end.holds_ingests = True
+    child_end.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Nobody gave it that.
     for _ in range(40):
         write_large_policy(region)
-    below.wake()
-    exchange_frames(below, above)
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "credit" in above.closed.message
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
+    assert "credit" in parent_end.closed.message
 
 
 def test_excessive_credit_is_capped(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, _ = connect_and_sync(region, root)
-    below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 62)))
+    child_end, _ = connect_and_sync(region, root)
+    child_end.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 62)))
     for _ in range(200):
         write_large_policy(region)
-    below.wake()
-    in_flight = sum(len(e) for run in below.runs_sent() for e in run.events)
+    child_end.wake()
+    in_flight = sum(len(e) for run in child_end.runs_sent() for e in run.events)
     assert MAX_CREDIT_BYTES <= in_flight < MAX_CREDIT_BYTES + 256 * 1024
 
 
 def test_events_are_acknowledged_only_once_they_are_durable(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
-    above.holds_ingests = True
+    child_end, parent_end = connect_and_sync(region, root)
+    parent_end.holds_ingests = True
     region.write_policy("region-a", "v1")
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
-    below.wake()
-    exchange_frames(below, above)
-    assert below.session.acked.get(stream, 0) == 0
-    assert below.session.debt(region.now_ms).events == 1
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
+    assert child_end.session.acked.get(stream, 0) == 0
+    assert child_end.session.debt(region.now_ms).events == 1
 
-    above.ingest(above.held[0])
-    exchange_frames(below, above)
+    parent_end.ingest(parent_end.held[0])
+    exchange_frames(child_end, parent_end)
 
-    assert below.session.acked[stream] == 1
-    assert below.acknowledged[-1].domain == ROOT
-    assert below.acknowledged[-1].positions == {stream: 1}
-    assert below.session.debt(region.now_ms).events == 0
+    assert child_end.session.acked[stream] == 1
+    assert child_end.acknowledged[-1].domain == ROOT
+    assert child_end.acknowledged[-1].positions == {stream: 1}
+    assert child_end.session.debt(region.now_ms).events == 0
 
 
 def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
     connect_and_sync(region, root)
-    below, _ = connect_and_sync(region, root)
+    child_end, _ = connect_and_sync(region, root)
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
-    assert below.acknowledged[0].domain == ROOT
-    assert below.acknowledged[0].positions[stream] == 1
+    assert child_end.acknowledged[0].domain == ROOT
+    assert child_end.acknowledged[0].positions[stream] == 1
 
 
 def test_position_beyond_the_last_write_acknowledges_nothing(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
-    below, above = open_session(region, root)
-    below.outgoing.clear()
+    child_end, parent_end = open_session(region, root)
+    child_end.outgoing.clear()
     hello = sync_pb2.Hello(versions=VERSIONS, controller=root.name, domain=ROOT, credit_bytes=1000)
-    below.take(sync_pb2.Frame(hello=hello))
-    below.take(sync_pb2.Frame(have_digests=sync_pb2.HaveDigests(last=True)))
+    child_end.take(sync_pb2.Frame(hello=hello))
+    child_end.take(sync_pb2.Frame(have_digests=sync_pb2.HaveDigests(last=True)))
     ahead = sync_pb2.StreamPosition(stream=region.commits[-1].runs[0].stream, sequence=99)
-    below.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[ahead], last=True)))
-    assert above.closed is None
-    assert below.acknowledged == []
-    assert below.comparison is not None
-    assert below.comparison.lost_incarnation == "1"
+    child_end.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[ahead], last=True)))
+    assert parent_end.closed is None
+    assert child_end.acknowledged == []
+    assert child_end.comparison is not None
+    assert child_end.comparison.lost_incarnation == "1"
 
 
 def write_inventory(controller: MemoryController, domain: str, digest: str) -> StreamId:
@@ -117,75 +117,75 @@ def write_inventory(controller: MemoryController, domain: str, digest: str) -> S
 
 def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
-    above.carry_out(above.session.on_blobs_checked(root.now_ms))
+    child_end, parent_end = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
+    parent_end.carry_out(parent_end.session.on_blobs_checked(root.now_ms))
     stream = write_inventory(region, "region-a", "first")
     write_inventory(region, "region-a", "second")
-    above.session.delay_ack(stream, 2, ["second"])
-    below.wake()
-    exchange_frames(below, above)
+    parent_end.session.delay_ack(stream, 2, ["second"])
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert root.state.received(stream) == 2
-    assert below.session.acked[stream] == 1
-    assert not below.session.is_in_sync
-    returned = sum(f.credit.bytes for f in above.sent if f.HasField("credit"))
-    assert returned == sum(len(e) for run in below.runs_sent() for e in run.events)
+    assert child_end.session.acked[stream] == 1
+    assert not child_end.session.is_in_sync
+    returned = sum(f.credit.bytes for f in parent_end.sent if f.HasField("credit"))
+    assert returned == sum(len(e) for run in child_end.runs_sent() for e in run.events)
 
-    above.carry_out(above.session.on_chunk_resolved("second", root.now_ms))
-    exchange_frames(below, above)
-    assert below.session.acked[stream] == 2
-    assert below.session.is_in_sync
+    parent_end.carry_out(parent_end.session.on_chunk_resolved("second", root.now_ms))
+    exchange_frames(child_end, parent_end)
+    assert child_end.session.acked[stream] == 2
+    assert child_end.session.is_in_sync
 
 
 def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     stream = write_inventory(region, "region-a", "first")
     connect_and_sync(region, root)
-    below, above = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
-    assert stream not in below.session.acked
-    assert all(stream not in each.positions for each in below.acknowledged)
-    assert not below.runs_sent()
-    above.session.delay_ack(stream, 1, ["first"])
-    above.carry_out(above.session.on_blobs_checked(root.now_ms))
-    exchange_frames(below, above)
-    assert below.session.acked.get(stream, 0) == 0
-    above.carry_out(above.session.on_chunk_resolved("first", root.now_ms))
-    exchange_frames(below, above)
-    assert below.session.acked[stream] == 1
-    assert below.session.is_in_sync
+    child_end, parent_end = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
+    assert stream not in child_end.session.acked
+    assert all(stream not in ack.positions for ack in child_end.acknowledged)
+    assert not child_end.runs_sent()
+    parent_end.session.delay_ack(stream, 1, ["first"])
+    parent_end.carry_out(parent_end.session.on_blobs_checked(root.now_ms))
+    exchange_frames(child_end, parent_end)
+    assert child_end.session.acked.get(stream, 0) == 0
+    parent_end.carry_out(parent_end.session.on_chunk_resolved("first", root.now_ms))
+    exchange_frames(child_end, parent_end)
+    assert child_end.session.acked[stream] == 1
+    assert child_end.session.is_in_sync
 
 
 def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
-    below, above = connect_and_sync(zone, region)
+    child_end, parent_end = connect_and_sync(zone, region)
     own = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     regions = StreamId("region-a", root.identity.origin, Lane.CONTROL)
 
-    above.carry_out(above.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
-    exchange_frames(below, above)
+    parent_end.carry_out(parent_end.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
+    exchange_frames(child_end, parent_end)
 
-    assert below.acknowledged[-1].domain == ROOT
-    assert below.acknowledged[-1].positions == {own: 1}
-    assert below.session.acked[own] == 1
+    assert child_end.acknowledged[-1].domain == ROOT
+    assert child_end.acknowledged[-1].positions == {own: 1}
+    assert child_end.session.acked[own] == 1
 
 
 def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = connect_and_sync(region, root)
-    above.sent.clear()
+    _, parent_end = connect_and_sync(region, root)
+    parent_end.sent.clear()
     many = {
         StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1 for n in range(1, 2502)
     }
-    above.carry_out(above.session.forward_upstream_ack("higher", many, root.now_ms))
-    assert [len(frame.ack.streams) for frame in above.sent] == [1000, 1000, 501]
+    parent_end.carry_out(parent_end.session.forward_upstream_ack("higher", many, root.now_ms))
+    assert [len(frame.ack.streams) for frame in parent_end.sent] == [1000, 1000, 501]
 
 
 def test_acknowledgement_of_an_unnamed_stream_ends_the_session(
     root: MemoryController, region: MemoryController
 ) -> None:
-    below, _ = connect_and_sync(region, root)
+    child_end, _ = connect_and_sync(region, root)
     ack = sync_pb2.Ack(durable_at=ROOT, streams=[sync_pb2.StreamAck(sequence=1)])
-    below.take(sync_pb2.Frame(ack=ack))
-    assert below.closed is not None
-    assert below.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
+    child_end.take(sync_pb2.Frame(ack=ack))
+    assert child_end.closed is not None
+    assert child_end.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR

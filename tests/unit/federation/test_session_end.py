@@ -12,29 +12,29 @@ from tests.unit.federation.session_wire import SessionEnd, connect_and_sync, exc
 
 def test_unconfigured_peer_is_rejected(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = open_session(region, root, parent_settings={"peers": {"someone-else": ""}})
-    exchange_frames(below, above)
-    for side in (below, above):
+    child_end, parent_end = open_session(region, root, parent_settings={"peers": {"someone-else": ""}})
+    exchange_frames(child_end, parent_end)
+    for side in (child_end, parent_end):
         assert side.closed is not None
         assert side.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
-    assert below.live == above.live == 0
+    assert child_end.live == parent_end.live == 0
 
 
 def test_peer_from_the_wrong_domain_is_rejected(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = open_session(region, root, parent_settings={"peers": {region.name: "region-b"}})
-    exchange_frames(below, above)
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
+    child_end, parent_end = open_session(region, root, parent_settings={"peers": {region.name: "region-b"}})
+    exchange_frames(child_end, parent_end)
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
 
 
 def test_peer_without_a_common_version_is_rejected(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = open_session(region, root)
+    _, parent_end = open_session(region, root)
     hello = sync_pb2.Hello(versions=[99], controller=region.name, domain="region-a")
-    above.take(sync_pb2.Frame(hello=hello))
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_VERSION
+    parent_end.take(sync_pb2.Frame(hello=hello))
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_VERSION
 
 
 class AtCapacity:
@@ -48,11 +48,11 @@ class AtCapacity:
 
 def test_excess_replays_are_rejected_with_a_retry_delay(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = open_session(region, root, parent_settings={"replay_limit": AtCapacity()})
-    exchange_frames(below, above)
-    assert below.closed is not None
-    assert below.closed.reason == sync_pb2.GOODBYE_REASON_BUSY
-    assert below.closed.retry_after_ms == 1234
+    child_end, parent_end = open_session(region, root, parent_settings={"replay_limit": AtCapacity()})
+    exchange_frames(child_end, parent_end)
+    assert child_end.closed is not None
+    assert child_end.closed.reason == sync_pb2.GOODBYE_REASON_BUSY
+    assert child_end.closed.retry_after_ms == 1234
 
 
 FRAMES = {
@@ -72,15 +72,15 @@ FRAMES = {
 @pytest.mark.parametrize("kind", sorted(set(FRAMES) - {"hello"}))
 def test_first_frame_must_be_a_handshake(root: MemoryController, kind: str) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = open_session(region, root)
-    assert_out_of_place(above, kind)
+    _, parent_end = open_session(region, root)
+    assert_out_of_place(parent_end, kind)
 
 
 @pytest.mark.parametrize("kind", ["hello", "have_digests", "have_positions", "none"])
 def test_opening_frames_are_rejected_later_in_the_session(root: MemoryController, kind: str) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = connect_and_sync(region, root)
-    assert_out_of_place(above, kind)
+    _, parent_end = connect_and_sync(region, root)
+    assert_out_of_place(parent_end, kind)
 
 
 def assert_out_of_place(side: SessionEnd, kind: str) -> None:
@@ -93,39 +93,39 @@ def assert_out_of_place(side: SessionEnd, kind: str) -> None:
 
 def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = connect_and_sync(region, root)
+    _, parent_end = connect_and_sync(region, root)
     runs = sync_pb2.Runs(runs=[event_pb2.Run()])
-    above.take(sync_pb2.Frame(runs=runs))
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
+    parent_end.take(sync_pb2.Frame(runs=runs))
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
 
 
 def test_forwards_and_chunks_are_passed_to_the_driver(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    _, above = connect_and_sync(region, root)
+    _, parent_end = connect_and_sync(region, root)
     frames = [FRAMES["forward"], FRAMES["want_chunks"]]
     for frame in frames:
-        above.take(frame)
-    assert above.passed == frames
-    assert above.closed is None
+        parent_end.take(frame)
+    assert parent_end.passed == frames
+    assert parent_end.closed is None
 
 
 def test_goodbye_ends_the_session_with_the_peers_reason(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
-    below.carry_out(below.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
-    exchange_frames(below, above)
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_SHUTDOWN
-    assert "going down" in above.closed.message
+    child_end, parent_end = connect_and_sync(region, root)
+    child_end.carry_out(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
+    exchange_frames(child_end, parent_end)
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_SHUTDOWN
+    assert "going down" in parent_end.closed.message
 
 
 def test_closed_session_does_nothing_more(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
-    below, above = connect_and_sync(region, root)
-    below.carry_out(below.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
-    exchange_frames(below, above)
-    session, now = below.session, region.now_ms
+    child_end, parent_end = connect_and_sync(region, root)
+    child_end.carry_out(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
+    exchange_frames(child_end, parent_end)
+    session, now = child_end.session, region.now_ms
     region.write_policy("region-a", "v1")
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
     assert session.on_frame(FRAMES["heartbeat"], now, 0) == []

@@ -26,11 +26,11 @@ DOMAIN = "region-a"
 
 def write_noise(writer: MemoryController, commits: int, events: int, event_bytes: int) -> Key:
     """Writes nodes with names that do not shrink below `event_bytes`. Returns the key of the last one."""
-    chance, domain = random.Random(len(writer.commits)), writer.identity.domain
+    rng, domain = random.Random(len(writer.commits)), writer.identity.domain
 
     def write(commit: int, proposal: Proposal) -> None:
         for event in range(events):
-            spec = node_pb2.NodeSpec(display_name=base64.b64encode(chance.randbytes(event_bytes)).decode())
+            spec = node_pb2.NodeSpec(display_name=base64.b64encode(rng.randbytes(event_bytes)).decode())
             proposal.write(domain, f"nodes/n{commit}-{event}", NODE_SPEC, spec, principal="user:a")
 
     for commit in range(commits):
@@ -74,7 +74,7 @@ def test_bidirectional_backlog_saturates_the_link_in_one_session(
 ) -> None:
     line = connect_slow_link(region, root, path)
     commits = path[0] * 6
-    up, down = (write_noise(each, commits, 1, 2000) for each in (region, root))
+    up, down = (write_noise(controller, commits, 1, 2000) for controller in (region, root))
     line.below.wake()
     line.above.wake()
     ideal_s = commits * 2000 / (path[0] * 125)

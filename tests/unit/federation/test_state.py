@@ -129,8 +129,8 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     stranger.receive_from(region)
     stranger.receive_from(root)
 
-    held = stranger.state.streams[stream]
-    assert (held.applied, len(held.waiting), held.waiting_reason) == (1, 0, "")
+    stream_state = stranger.state.streams[stream]
+    assert (stream_state.applied, len(stream_state.waiting), stream_state.waiting_reason) == (1, 0, "")
     winner = stranger.state.winner(key)
     assert winner is not None
     assert winner.body().version == "v1"
@@ -146,7 +146,7 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
         stranger = MemoryController("observer", ROOT, root.root_signer)
         for source in (*sources[turn:], *sources[:turn]):
             stranger.receive_from(source)
-        assert not any(held.waiting for held in stranger.state.streams.values())
+        assert not any(stream_state.waiting for stream_state in stranger.state.streams.values())
         assert facts(stranger.replayed()) == facts(stranger.state)
         tables.append(dict(stranger.state.table.items()))
     assert tables[0] == tables[1] == tables[2]
@@ -163,8 +163,8 @@ def test_pending_run_with_several_grants_is_applied_once(root: MemoryController,
     assert stranger.state.streams[declaration].waiting_reason == "KEY_UNKNOWN"
     stranger.receive_from(root)
 
-    held = stranger.state.streams[declaration]
-    assert (held.applied, held.received, len(held.waiting)) == (4, 4, 0)
+    stream_state = stranger.state.streams[declaration]
+    assert (stream_state.applied, stream_state.received, len(stream_state.waiting)) == (4, 4, 0)
     assert stranger.state.authority.get_path("edge-a1") == (ROOT, "region-a", "edge-a1")
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
@@ -200,14 +200,14 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(root: MemoryControl
     observer.receive(region.name, joined)
 
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
-    held = observer.state.streams[stream]
-    assert (held.received - held.applied, held.waiting_reason) == (2, "TERM_UNKNOWN")
+    stream_state = observer.state.streams[stream]
+    assert (stream_state.received - stream_state.applied, stream_state.waiting_reason) == (2, "TERM_UNKNOWN")
     assert get_version() == "v1"
     assert find_missing_transfer(observer.state, stream) == observer.state.authority.records["region-a"]
 
     observer.receive_from(root)
 
-    assert (held.applied, len(held.waiting)) == (held.received, 0)
+    assert (stream_state.applied, len(stream_state.waiting)) == (stream_state.received, 0)
     assert get_version() == "v2"
     assert facts(observer.replayed()) == facts(observer.state)
 
@@ -309,7 +309,7 @@ def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: Mem
 
 
 def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryController, region: MemoryController) -> None:
-    def told(controller: MemoryController) -> list[str]:
+    def list_notices(controller: MemoryController) -> list[str]:
         assert controller.last_applied is not None
         return [write.body().version for _, write in controller.last_applied.superseded]
 
@@ -327,9 +327,9 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
     late = runs_of(region)[-1]
 
     root.receive(region.name, early)
-    assert told(root) == []
+    assert list_notices(root) == []
     root.receive(region.name, late)
-    assert told(root) == ["late"]
+    assert list_notices(root) == ["late"]
     winner = root.state.winner(POLICY)
     assert winner is not None
     assert winner.body().version == "late"

@@ -44,8 +44,8 @@ class Fleet:
     def write(self, *writers: MemoryController, domain: str = ZONE) -> None:
         """Each sets its name as the node's version, a second after the one before."""
         for writer in writers:
-            for each in self.all:
-                each.now_ms += 1000
+            for controller in self.all:
+                controller.now_ms += 1000
             body = node_pb2.DesiredState(components=app(writer.name))
             in_place = not writer.state.authority.is_master_of_record(writer.name, domain)
             writer.submit(
@@ -69,7 +69,7 @@ class Fleet:
         self.sync()
         key, found = DESIRED._replace(domain=domain), set()
         branch = (self.root, self.region, self.zone if domain == ZONE else self.other)
-        for state in (*(each.state for each in branch), self.root.replayed()):
+        for state in (*(controller.state for controller in branch), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
             reason = get_recorded_win_reason(build_conflict_values(key, state.siblings(key), state.rank))

@@ -53,8 +53,8 @@ def table(shelf: CountingStore) -> SubjectTable:
 
 
 def put(table: SubjectTable, *writes: Write) -> None:
-    for each in writes:
-        table.mutable_aspects(ZONE, each.subject)[each.aspect] = (each,)
+    for write in writes:
+        table.mutable_aspects(ZONE, write.subject)[write.aspect] = (write,)
 
 
 def store(table: SubjectTable, shelf: CountingStore) -> None:

@@ -20,13 +20,13 @@ from tests.support.fakes.memory_controller import MemoryController, child_contro
 
 
 def tree() -> tuple[MemoryController, MemoryController]:
-    top = root_controller()
-    return top, child_controller(top, "region-a-control", "region-a")
+    root = root_controller()
+    return root, child_controller(root, "region-a-control", "region-a")
 
 
-def begin(top: MemoryController, to: str, *, force: bool = False) -> authority_pb2.AuthorityRecord:
-    record = plan_transfer(top.state, top.name, "region-a", to, force=force, reason="drill")
-    top.submit(lambda p: p.write(*authority_key("region-a"), record, principal="user:op"))
+def begin(root: MemoryController, to: str, *, force: bool = False) -> authority_pb2.AuthorityRecord:
+    record = plan_transfer(root.state, root.name, "region-a", to, force=force, reason="drill")
+    root.submit(lambda p: p.write(*authority_key("region-a"), record, principal="user:op"))
     return record
 
 
@@ -47,54 +47,54 @@ def _write(proposal: Proposal, key: Key, body: Message) -> None:
 
 
 def test_each_side_writes_its_step_of_a_planned_transfer_once() -> None:
-    top, region = tree()
-    begin(top, top.name)
-    assert settle(top) == 0
+    root, region = tree()
+    begin(root, root.name)
+    assert settle(root) == 0
     assert settle(region) == 0
-    region.receive_from(top)
+    region.receive_from(root)
     assert settle(region) == 1
     assert settle(region) == 0
-    top.receive_from(region)
-    assert settle(top) == 1
-    assert settle(top) == 0
-    record = top.state.authority.records["region-a"]
-    assert (record.master_of_record, record.term, list(record.since)) == (top.name, 2, [1, 2])
+    root.receive_from(region)
+    assert settle(root) == 1
+    assert settle(root) == 0
+    record = root.state.authority.records["region-a"]
+    assert (record.master_of_record, record.term, list(record.since)) == (root.name, 2, [1, 2])
     assert (record.next_master, record.forced, record.reason) == ("", False, "drill")
 
 
 def test_forced_transfer_does_not_wait() -> None:
-    top, _ = tree()
-    record = begin(top, top.name, force=True)
-    assert (record.master_of_record, record.term, record.forced) == (top.name, 2, True)
-    assert settle(top) == 0
+    root, _ = tree()
+    record = begin(root, root.name, force=True)
+    assert (record.master_of_record, record.term, record.forced) == (root.name, 2, True)
+    assert settle(root) == 0
 
 
 def test_cancelling_increments_the_term_and_preserves_the_tenure() -> None:
-    top, region = tree()
-    begin(top, top.name)
-    region.receive_from(top)
+    root, region = tree()
+    begin(root, root.name)
+    region.receive_from(root)
     settle(region)
-    record = begin(top, region.name)
+    record = begin(root, region.name)
     assert (record.term, list(record.since), record.next_master) == (2, [1, 1], "")
-    top.receive_from(region)
-    begin(top, top.name)
-    assert find_pending_completions(top.state, top.name) == []
+    root.receive_from(region)
+    begin(root, root.name)
+    assert find_pending_completions(root.state, root.name) == []
 
 
 def test_transfer_from_the_parents_own_controller_completes_immediately() -> None:
-    top, region = tree()
-    begin(top, top.name, force=True)
-    record = begin(top, region.name)
+    root, region = tree()
+    begin(root, root.name, force=True)
+    record = begin(root, region.name)
     assert (record.master_of_record, record.term, record.forced) == (region.name, 3, False)
 
 
 def test_invalid_transfers_are_rejected() -> None:
-    top, region = tree()
-    zone = MemoryController("zone-control", "zone", top.root_signer)
-    top.declare("zone", "region-a", zone)
+    root, region = tree()
+    zone = MemoryController("zone-control", "zone", root.root_signer)
+    root.declare("zone", "region-a", zone)
 
     def ask(domain: str, to: str, *, force: bool = False, reason: str = "") -> None:
-        plan_transfer(top.state, top.name, domain, to, force=force, reason=reason)
+        plan_transfer(root.state, root.name, domain, to, force=force, reason=reason)
 
     with pytest.raises(WrongState, match="root"):
         ask("global", region.name)
@@ -105,9 +105,9 @@ def test_invalid_transfers_are_rejected() -> None:
     with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
         ask("region-a", zone.name)
     with pytest.raises(InvalidWrite, match="reason"):
-        ask("region-a", top.name, force=True)
+        ask("region-a", root.name, force=True)
     with pytest.raises(WrongState, match="already"):
         ask("region-a", region.name)
-    begin(top, top.name)
+    begin(root, root.name)
     with pytest.raises(WrongState, match=r"already waiting for .* to release"):
-        ask("region-a", top.name)
+        ask("region-a", root.name)

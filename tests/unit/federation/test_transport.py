@@ -119,7 +119,7 @@ def test_the_goodbye_does_not_wait_for_the_window_or_for_a_backlog() -> None:
     sender.close()
     sender.put(HEARTBEAT)
     packets += iter(lambda: sender.next_frame(0), None)
-    assert [frame for each in packets for frame in receiver.unpack(each.packet, 0)] == last
+    assert [frame for packet in packets for frame in receiver.unpack(packet.packet, 0)] == last
 
 
 @pytest.mark.parametrize(

@@ -83,9 +83,9 @@ def runs_of(reader: BundleReader, private: X25519PrivateKey | None = None) -> It
 
 def with_manifest(data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer) -> bytes:
     """Returns the file with another manifest, signed by `signer`."""
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=signer.key_id, signature=signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=signer.key_id, signature=signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + segments_of(data)
 

@@ -98,9 +98,9 @@ class Tree:
         return verify_audit(io.BytesIO(data), self.root_key)
 
     def refusal(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
-        with pytest.raises(InvalidBundle) as refused:
+        with pytest.raises(InvalidBundle) as exc_info:
             verify_audit(io.BytesIO(data), root_key or self.root_key)
-        return refused.value.reason
+        return exc_info.value.reason
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def tree(tmp_path: Path) -> Tree:
 
 
 def stream_in(report: AuditReport, stream: StreamId) -> StreamReport:
-    return next(each for each in report.streams if each.stream == stream)
+    return next(entry for entry in report.streams if entry.stream == stream)
 
 
 def is_of(run: event_pb2.Run, stream: StreamId) -> bool:
@@ -120,7 +120,7 @@ def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) ->
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_failure is None
-    assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
+    assert all(stream.status is ProofStatus.VERIFIED for stream in report.streams)
     audits = {e.stream.domain: e.verified_events for e in report.streams if e.stream.lane is Lane.AUDIT}
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
@@ -176,7 +176,7 @@ def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
     for root in (first, second, third):
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_failure is None
-        assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
+        assert all(stream.status is ProofStatus.VERIFIED for stream in report.streams)
     assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
 
@@ -238,9 +238,9 @@ def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
     assert tree.refusal(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
     less = tree.export(runs)
-    said = manifest_of(less).SerializeToString()
+    encoded = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
     assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
@@ -327,8 +327,8 @@ def test_compromised_exporter_can_withhold_but_not_forge_entries(
     found = stream_in(report, ZONE_AUDIT)
     assert (found.status, found.reason, found.verified_events) == (status, reason, 0)
     assert report.first_failure is found
-    others = [each for each in report.streams if each.stream.domain != ZONE]
-    assert all(each.status is ProofStatus.VERIFIED for each in others)
+    others = [stream for stream in report.streams if stream.stream.domain != ZONE]
+    assert all(entry.status is ProofStatus.VERIFIED for entry in others)
 
 
 def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
@@ -343,9 +343,9 @@ def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> b
     stored = zstandard.ZstdCompressor().compress(plain)
     segment.size, segment.content_size = len(stored), len(plain)
     segment.sha256 = hashlib.sha256(stored).digest()
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=tree.root.signer.key_id, signature=tree.root.signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=tree.root.signer.key_id, signature=tree.root.signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + stored
 

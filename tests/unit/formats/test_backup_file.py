@@ -74,7 +74,7 @@ def test_memory_use_is_independent_of_backup_size(tmp_path: Path) -> None:
     try:
         with (tmp_path / "large").open("w+b") as file:
             with closing(create_encryptor([KEY.public_key().public_bytes_raw()])) as stream:
-                file.writelines(stream.update(each) for each in [piece] * count + [b""])
+                file.writelines(stream.update(content) for content in [piece] * count + [b""])
             file.seek(0)
             assert sum(map(len, decrypt_file(file, KEY))) == count * CHUNK_BYTES
         assert tracemalloc.get_traced_memory()[1] < 8 * CHUNK_BYTES

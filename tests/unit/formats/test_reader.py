@@ -35,9 +35,9 @@ def data(export: Export) -> bytes:
 
 
 def reason_of(export: Export, data: bytes, private: X25519PrivateKey | None = None) -> BundleErrorReason:
-    with pytest.raises(InvalidBundle) as refused:
+    with pytest.raises(InvalidBundle) as exc_info:
         export.read(data, private)
-    return refused.value.reason
+    return exc_info.value.reason
 
 
 def with_content(export: Export, data: bytes, change: Callable[[bundle_pb2.Content], None]) -> bytes:
@@ -243,9 +243,9 @@ def test_every_mutated_file_is_rejected(export: Export, *, encrypted: bool) -> N
     private = X25519PrivateKey.generate() if encrypted else None
     [volume] = export.written(private)
     data = volume.read_bytes()
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     for number in range(MUTANTS):
-        mutant = _mutated(data, chance)
+        mutant = _mutated(data, rng)
         if mutant == data:
             continue
         try:
@@ -255,22 +255,22 @@ def test_every_mutated_file_is_rejected(export: Export, *, encrypted: bool) -> N
         pytest.fail(f"mutant {number} of seed {SEED} was taken")
 
 
-def _mutated(data: bytes, chance: random.Random) -> bytes:
+def _mutated(data: bytes, rng: random.Random) -> bytes:
     """One to four changes: bits turned, bytes cut out, doubled, exchanged, or lengths set to extremes."""
     changed = bytearray(data)
-    for _ in range(chance.randint(1, 4)):
-        at = chance.randrange(len(changed))
-        kind = chance.randrange(5)
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(changed))
+        kind = rng.randrange(5)
         if kind == 0:
-            changed[at] ^= 1 << chance.randrange(8)
+            changed[at] ^= 1 << rng.randrange(8)
         elif kind == 1:
-            del changed[at : at + chance.randint(1, 64)]
+            del changed[at : at + rng.randint(1, 64)]
         elif kind == 2:
-            changed[at:at] = changed[at : at + chance.randint(1, 64)]
+            changed[at:at] = changed[at : at + rng.randint(1, 64)]
         elif kind == 3:
-            changed[at : at + 4] = chance.choice((b"\xff" * 4, b"\0" * 4, b"\x7f\xff\xff\xff"))
+            changed[at : at + 4] = rng.choice((b"\xff" * 4, b"\0" * 4, b"\x7f\xff\xff\xff"))
         else:
-            other = chance.randrange(len(changed))
+            other = rng.randrange(len(changed))
             changed[at], changed[other] = changed[other], changed[at]
         if not changed:
             return b""

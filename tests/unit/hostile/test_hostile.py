@@ -34,10 +34,10 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
     with KINDS[name].target(tmp_path) as target:
         attacked = attack(name, target, SEED, count)
     assert attacked.cases == count
-    refused = {reason: n for reason, n in attacked.outcomes.items() if reason != IDENTICAL}
-    assert sum(refused.values()) > count // 2
-    assert len(refused) >= 3
-    assert ACCEPTED not in refused
+    rejection = {reason: n for reason, n in attacked.outcomes.items() if reason != IDENTICAL}
+    assert sum(rejection.values()) > count // 2
+    assert len(rejection) >= 3
+    assert ACCEPTED not in rejection
 
 
 def test_skipped_signature_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,10 +100,11 @@ class FaultyTarget:
 
 
 @pytest.mark.parametrize(
-    ("harm", "said"), [("crash", "KeyError"), ("effect", "had an effect"), ("deaf", "a genuine one is refused")]
+    ("harm", "expected_text"),
+    [("crash", "KeyError"), ("effect", "had an effect"), ("deaf", "a genuine one is refused")],
 )
-def test_every_kind_of_harm_is_detected(harm: str, said: str) -> None:
-    with pytest.raises(AttackSucceeded, match=said):
+def test_every_kind_of_harm_is_detected(harm: str, expected_text: str) -> None:
+    with pytest.raises(AttackSucceeded, match=expected_text):
         attack("leaking", FaultyTarget(harm), SEED, 3)
 
 
@@ -117,8 +118,8 @@ def test_memory_growth_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_same_seed_produces_the_same_faults() -> None:
     def some(seed: int) -> list[bytes]:
-        chance = random.Random(seed)
-        return [mutate(chance, b"some data" * 9, [b"other data"]) for _ in range(50)]
+        rng = random.Random(seed)
+        return [mutate(rng, b"some data" * 9, [b"other data"]) for _ in range(50)]
 
     assert some(1) == some(1) != some(2)
     assert len(set(some(1))) > 40

@@ -68,10 +68,10 @@ class Node:
 
     def report(self, **measured: Measurement) -> node_pb2.ActualState:
         """Returns the node's report after these components were inspected."""
-        for name, each in measured.items():
+        for name, measurement in measured.items():
             directory = self.components.payload_directory(name).parent
             directory.mkdir(parents=True, exist_ok=True)
-            write_record(directory, ComponentRecord(measured=each))
+            write_record(directory, ComponentRecord(measured=measurement))
         states: list[node_pb2.ActualState] = []
         self.applier.reporter.describe = states.append
         self.applier.reporter.report_actual_state(force=True)

@@ -75,7 +75,7 @@ class CommandHarness:
     def reported(self) -> node_pb2.ActualState:
         """The newest report of the actual state."""
         reports = [self.backlog.next_after(number) for number in range(self.backlog.waiting)]
-        states = [each.actual_state for each in reports if each and each.HasField("actual_state")]
+        states = [report.actual_state for report in reports if report and report.HasField("actual_state")]
         return states[-1]
 
     @asynccontextmanager

@@ -27,7 +27,7 @@ def settings(tmp_path: Path) -> Settings:
 
 
 def announce_addresses(book: AddressBook, *addresses: str, at: str = A, target: str = "192.0.2.1:7443") -> None:
-    enrollment = [each.replace("7443", "7444") for each in addresses]
+    enrollment = [address.replace("7443", "7444") for address in addresses]
     book.learn(ReplicaAddresses(controllers=addresses, enrollment=enrollment), Route(at, target))
 
 

@@ -84,7 +84,7 @@ async def test_agent_executes_each_action(tmp_path: Path) -> None:
                 frame.ClearField("action")
             await controller.send(NODE, command=frame)
         await until(lambda: len(controller.results) == 4 and len(controller.reports) == 7)
-    reports = [each for each in controller.reports if not each.HasField("local_event")]
+    reports = [report for report in controller.reports if not report.HasField("local_event")]
     results = {result.command_id: result for result in controller.results}
     assert [results[name].state for name in ("look", "apply", "ping")] == [SUCCEEDED] * 3
     assert results["new"].state == command_pb2.DELIVERY_STATE_REJECTED
@@ -204,10 +204,10 @@ async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_
             await controller.send(NODE, command=ping("stale"))
             await until(lambda: len(controller.hellos) >= 3)
     state = StateDir.open(tmp_path)
-    refused = state.database.query_int("SELECT frames_refused FROM node")
+    rejection = state.database.query_int("SELECT frames_refused FROM node")
     known = Ledger(state.database, NODE).has_command("stale")
     state.close()
-    assert refused >= 2
+    assert rejection >= 2
     assert not known
     assert controller.hellos[-1].highest_fence.fencing_token == 7
 
@@ -302,18 +302,18 @@ async def test_failure_to_apply_desired_state_is_reported(tmp_path: Path) -> Non
     controller = ScriptedController()
     NodeSecrets(tmp_path).load_or_create_key()
 
-    def told() -> list[str]:
-        events = [each.local_event for each in controller.reports if each.HasField("local_event")]
-        return [each.text for each in events if each.type == "desired_state_not_applied"]
+    def list_reported() -> list[str]:
+        events = [report.local_event for report in controller.reports if report.HasField("local_event")]
+        return [event.text for event in events if event.type == "desired_state_not_applied"]
 
     async with serve_controller(controller), running_agent(tmp_path, controller.address):
         await until(lambda: NODE in controller.open_streams)
         desired = action_pb2.ResolvedConfig()
         desired.components["app"].document["password"] = "souverix-secret:0123:AAAA"
         await controller.send(NODE, desired_state=desired)
-        await until(lambda: bool(told()))
+        await until(lambda: bool(list_reported()))
         desired.components["app"].document["password"] = "not secret"
         await controller.send(NODE, desired_state=desired)
         await until((tmp_path / "config/app.json").exists)
-    [text] = told()
+    [text] = list_reported()
     assert text.startswith("secret password was encrypted for key 0123, but this node has key ")

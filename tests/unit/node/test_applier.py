@@ -211,11 +211,11 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(tmp
 async def test_rejected_version_is_reported_and_its_configuration_is_not_applied(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.components.set_target("gateway", Target(version="1"))
-    refused = config_only_spec({"a": 1}, "gateway")
-    refused.components["gateway"].target_version = "2"
-    refused.components["gateway"].release.rejection = "it is for arm64"
+    rejection = config_only_spec({"a": 1}, "gateway")
+    rejection.components["gateway"].target_version = "2"
+    rejection.components["gateway"].release.rejection = "it is for arm64"
     async with node.running():
-        node.applier.receive(refused)
+        node.applier.receive(rejection)
         with pytest.raises(UpdateFailed, match="version 2 is blocked: it is for arm64"):
             await node.applier.repair(["gateway"], "c1")
     assert node.components.target("gateway").is_empty
@@ -281,7 +281,7 @@ async def test_a_declared_version_is_remembered_after_it_is_withdrawn(tmp_path: 
     await node.deliver(gateway_config("2", ""))
     await node.deliver(config_only_spec({"a": 1}, "gateway"))
 
-    assert [each.version_was_declared for each in node.report().components] == [True, False]
+    assert [component.version_was_declared for component in node.report().components] == [True, False]
 
 
 async def test_only_a_configuration_from_the_desired_state_counts_as_declared(tmp_path: Path) -> None:

@@ -80,9 +80,9 @@ def test_host_measures_its_running_software(tmp_path: Path) -> None:
     }.items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
-    before = {each.name: each.value for each in LinuxHost(tmp_path).registers()}
+    before = {register.name: register.value for register in LinuxHost(tmp_path).registers()}
     (tmp_path / "proc/cmdline").write_text("quiet init=/bin/sh\n")
-    after = {each.name: each.value for each in LinuxHost(tmp_path).registers()}
+    after = {register.name: register.value for register in LinuxHost(tmp_path).registers()}
     assert {name for name in before if before[name] != after[name]} == {"kernel.cmdline"}
     assert {"agent.program", "agent.runtime", "boot.id", "firmware", "kernel", "os.release"} < set(before)
 
@@ -99,9 +99,9 @@ def signed_statement(key_file: Path) -> nodelink_pb2.AttestationStatement:
 
 
 def test_controller_verifies_statements_signed_by_the_agent(tmp_path: Path) -> None:
-    said = verify_statement(signed_statement(tmp_path / "key"), SPEAKER, Ed25519Verifier())
-    assert list(said.registers) == ["a", "b"]
-    assert said.get_parts("b") == [("x", "sha256:" + "01" * 32)]
+    statement = verify_statement(signed_statement(tmp_path / "key"), SPEAKER, Ed25519Verifier())
+    assert list(statement.registers) == ["a", "b"]
+    assert statement.get_parts("b") == [("x", "sha256:" + "01" * 32)]
 
 
 def test_key_is_created_once_with_owner_only_permissions(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ def drain_backlog(kept: Backlog) -> list[tuple[int, str]]:
     """All that waits, as (number, what it says), sent and acknowledged one by one."""
     found = []
     while (report := kept.next_after(kept.acknowledged)) is not None:
-        said = report.inventory.hostname or app_state(report.actual_state).version
-        found.append((report.sequence, said))
+        text = report.inventory.hostname or app_state(report.actual_state).version
+        found.append((report.sequence, text))
         assert kept.acknowledge(report.sequence) == 1
     return found
 

@@ -197,7 +197,7 @@ async def test_log_tail_is_stored_as_an_inventory_blob(harness: CommandHarness) 
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
     report = harness.backlog.next_after(0)
     assert report is not None
-    [blob] = [each for each in report.inventory.blobs if each.name == "logs"]
+    [blob] = [entry for entry in report.inventory.blobs if entry.name == "logs"]
     assert (blob.digest, blob.size_bytes) == (result.output["digest"], result.output["size_bytes"])
     archive = b"".join(harness.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:

@@ -21,10 +21,10 @@ UNSPECIFIED = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 def components(path: Path, **measured: Measurement) -> Components:
     """Components with these measurements. The updating process runs: its lock is held by the caller."""
-    for name, each in measured.items():
+    for name, measurement in measured.items():
         directory = path / "components" / name
         directory.mkdir(parents=True)
-        write_record(directory, ComponentRecord(measured=each))
+        write_record(directory, ComponentRecord(measured=measurement))
     declared = {name: ComponentSettings(updater="files") for name in measured}
     return Components(path, declared)
 
@@ -66,7 +66,7 @@ def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -
 
     state = describe_state(components(tmp_path, gateway=gateway, modem=modem), OK)
 
-    assert [(each.name, each.version, dict(each.configuration)) for each in state.components] == [
+    assert [(component.name, component.version, dict(component.configuration)) for component in state.components] == [
         ("gateway", "1", {"a": 1}),
         ("modem", "7", {"b": 2}),
     ]
@@ -165,7 +165,7 @@ async def test_changed_value_is_reported_immediately(tmp_path: Path, monkeypatch
 @pytest.mark.usefixtures("_updated")
 async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
-    told: list[str] = []
+    notified: list[str] = []
 
     async def start_after(*versions: str) -> None:
         history = tuple(
@@ -174,12 +174,12 @@ async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_p
         write_record(tmp_path / "components/gateway", ComponentRecord(history=history))
         stop = asyncio.Event()
         stop.set()
-        await known.run(stop, lambda: None, lambda name, update: told.append(update.target.version))
+        await known.run(stop, lambda: None, lambda name, update: notified.append(update.target.version))
 
     await start_after("2", "1")
     await start_after("2", "1")
     await start_after("4", "3", "2", "1")
-    assert told == ["1", "2", "3", "4"]
+    assert notified == ["1", "2", "3", "4"]
 
 
 async def test_command_fails_if_the_updater_service_is_not_running(
@@ -200,8 +200,8 @@ def test_update_waiting_for_content_is_reported(tmp_path: Path) -> None:
     target = Target(version="2", payload="sha256:2")
     known.pending_updates["gateway"] = Update(target=target, previous=Target(), reason="the link is closed")
     [update] = describe_state(known, OK).components[0].updates
-    told = (update.version, update.state, update.reason)
-    assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
+    actual = (update.version, update.state, update.reason)
+    assert actual == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
 
 
 def test_partial_download_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_retry_after_for_the_only_address_is_honored_with_jitter_and_a_cap() -> 
 
 def test_reconnects_are_spread_over_the_controllers_window() -> None:
     chances = [0.0, 0.5, 1.0]
-    plans = [DialPlan(["a", "b"], iter([chance] * 2).__next__) for chance in chances]
+    plans = [DialPlan(["a", "b"], iter([rng] * 2).__next__) for rng in chances]
     for plan in plans:
         plan.set_reconnect_spread(20.0)
         plan.record_close("a", 100.0, steady=True, retry_after_s=None)

@@ -34,7 +34,7 @@ def test_time_and_small_free_space_fluctuations_are_not_changes() -> None:
 def test_real_differences_are_changes() -> None:
     renamed = inventory()
     renamed.hostname = "other"
-    digests = {change_digest(each) for each in (inventory(), inventory(44 * GIB), renamed)}
+    digests = {change_digest(variant) for variant in (inventory(), inventory(44 * GIB), renamed)}
     assert len(digests) == 3
 
 

@@ -81,8 +81,8 @@ def test_renewed_certificate_from_another_domain_with_the_same_name_is_rejected(
 class WipingListener(join_pb2_grpc.JoinServiceServicer):
     """An enrollment listener that orders every machine to wipe itself."""
 
-    def __init__(self, held: ReloadedCredentials) -> None:
-        self._held = held.current
+    def __init__(self, credentials: ReloadedCredentials) -> None:
+        self._held = credentials.current
 
     async def GetTrustAnchors(self, request: Any, context: Any) -> Any:  # noqa: N802
         chain, roots = map(to_der, self._held.certificates), map(to_der, self._held.roots)
@@ -99,18 +99,18 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: 
         "relay": certificate_tree.leaf(ZONE, Kind.RELAY, "relay-1"),
         "namesake": of_a_namesake(certificate_tree, Kind.CONTROLLER, f"{ZONE}-control"),
     }
-    held, listener = ReloadedCredentials(files[server]), grpc.aio.server()
-    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(held), listener)
-    tls = ListenerTls(held, require_certificates=False).credentials()
+    credentials, listener = ReloadedCredentials(files[server]), grpc.aio.server()
+    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(credentials), listener)
+    tls = ListenerTls(credentials, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
     try:
-        asking = fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+        order = fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
         if server == "controller":
-            assert await asking == ("wipe", ZONE)
+            assert await order == ("wipe", ZONE)
         else:
             with pytest.raises(JoinRejected, match="no credentials were sent"):
-                await asking
+                await order
     finally:
         await listener.stop(None)
 

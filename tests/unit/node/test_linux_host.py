@@ -216,6 +216,6 @@ def test_real_host_is_inspected() -> None:
 )
 def test_only_the_system_battery_is_reported(root: Path, supplies: list[str], battery_pct: int | None) -> None:
     for number, attributes in enumerate(supplies):
-        for name, value in (each.split("=") for each in attributes.split()):
+        for name, value in (part.split("=") for part in attributes.split()):
             write_host_file(root, f"sys/class/power_supply/S{number}/{name}", f"{value}\n")
     assert LinuxHost(root).runtime() == node_pb2.RuntimeState(battery_pct=battery_pct)

@@ -75,9 +75,9 @@ def test_noisy_program_is_rate_limited_and_reported(desk: EventHarness) -> None:
     desk.events.report_rejected()
     desk.clock.monotonic_s += 60
     desk.tell("later", "noisy")
-    told = desk.told()
-    assert [each.text for each in told[60:61] + told[62:]] == ["heard", "later"]
-    assert (told[61].type, dict(told[61].values)) == ("events_refused", {"noisy": "7"})
+    local_events = desk.told()
+    assert [event.text for event in local_events[60:61] + local_events[62:]] == ["heard", "later"]
+    assert (local_events[61].type, dict(local_events[61].values)) == ("events_refused", {"noisy": "7"})
 
 
 def test_programs_that_change_their_names_are_counted_together(desk: EventHarness) -> None:
@@ -85,9 +85,9 @@ def test_programs_that_change_their_names_are_counted_together(desk: EventHarnes
         with contextlib.suppress(EventRejected):
             desk.tell("", program=f"p{number}")
     desk.events.report_rejected()
-    told = desk.told()[-1]
-    assert told.text == f"{MAX_PROGRAMS * 2} events were rejected by the rate or backlog limit"
-    assert told.values["others"] == str(MAX_PROGRAMS)
+    event = desk.told()[-1]
+    assert event.text == f"{MAX_PROGRAMS * 2} events were rejected by the rate or backlog limit"
+    assert event.values["others"] == str(MAX_PROGRAMS)
 
 
 def test_events_share_a_quota_separate_from_state_reports(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     state.close()
     after = EventHarness(tmp_path)
     after.tell("after")
-    assert [each.text for each in after.told()] == ["before", "after"]
+    assert [event.text for event in after.told()] == ["before", "after"]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_only_a_long_disconnection_is_reported(desk: EventHarness) -> None:
     desk.clock.monotonic_s += LONG_OUTAGE_S
     desk.events.end_outage()
     desk.events.end_outage()
-    [told] = desk.told()
-    assert told.type == "absence_ended"
-    assert told.text.endswith("the controller did not answer in time")
-    assert told.values["since"] == "2027-01-15T08:00:00Z"
+    [event] = desk.told()
+    assert event.type == "absence_ended"
+    assert event.text.endswith("the controller did not answer in time")
+    assert event.values["since"] == "2027-01-15T08:00:00Z"

@@ -90,7 +90,7 @@ def test_packages_are_listed_if_their_files_are_present(state: str, counts: bool
 
 
 def test_source_package_has_its_own_version() -> None:
-    held = next(each for each in parse_dpkg_status(STATUS.split("\n")) if each.name == "held")
+    held = next(package for package in parse_dpkg_status(STATUS.split("\n")) if package.name == "held")
     assert (held.source, held.source_version) == ("held-src", "1.9")
 
 
@@ -133,7 +133,7 @@ def test_oversized_list_is_omitted() -> None:
 
 
 def test_python_packages_match_standard_library_discovery() -> None:
-    found = {PythonPackage(each.metadata["Name"], each.version) for each in distributions()}
+    found = {PythonPackage(distribution.metadata["Name"], distribution.version) for distribution in distributions()}
     assert python_packages() == sorted(found)
     assert "protobuf" in {package.name for package in found}
 

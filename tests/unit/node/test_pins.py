@@ -29,7 +29,7 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
 
     def warnings(by_service: bool = False) -> str:
         found = find_pin_warnings(tmp_path / "node.toml", replace(settings, use_updater_service=by_service))
-        return "; ".join(each.message for each in found)
+        return "; ".join(finding.message for finding in found)
 
     assert warnings() == ""
     file.write_text("name =")

@@ -25,5 +25,5 @@ async def test_one_machine_cannot_occupy_all_slots() -> None:
     places = ProxySlots()
     async with AsyncExitStack() as stack:
         granted = [await stack.enter_async_context(places.request("greedy")) for _ in range(MAX_PROXIED)]
-        assert sum(each.is_set() for each in granted) == MAX_PROXIED_PER_HOST
+        assert sum(grant.is_set() for grant in granted) == MAX_PROXIED_PER_HOST
         assert (await stack.enter_async_context(places.request("other"))).is_set()

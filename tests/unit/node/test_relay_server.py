@@ -89,17 +89,17 @@ async def test_late_disconnect_does_not_close_the_node_that_reuses_the_index(
 async def test_disconnected_agent_cannot_impersonate_the_node_that_reuses_its_index(
     relay: RelayServer, session: RelaySession
 ) -> None:
-    refused = Agent(relay, "refused")
+    rejection = Agent(relay, "refused")
     await until(lambda: len(session) == 1)
     session.receive(CLOSED, 0.0)
-    await refused.first
+    await rejection.first
     newcomer = Agent(relay, "newcomer")
     await until(lambda: len(session) == 1)
     list(session.messages(0.0))
-    refused.requests.put_nowait(Request(proof={}))
-    await until(refused.requests.empty)
+    rejection.requests.put_nowait(Request(proof={}))
+    await until(rejection.requests.empty)
     assert list(session.messages(0.0)) == []
-    await refused.leave()
+    await rejection.leave()
     await newcomer.leave()
 
 
@@ -135,7 +135,7 @@ async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_on
         yield Request(hello={"node": "n1", "source": "s1", "oldest_report": 1})
         yield Request(replay_chunk={"first_sequence": 1, "signature": b"x", "tls_key_hash": b"another"})
 
-    assert [each async for each in relay.Connect(requests(), context)]
+    assert [reply async for reply in relay.Connect(requests(), context)]
     relay.flush()
     batch = store.get_batch("n1", "s1")
     database.close()

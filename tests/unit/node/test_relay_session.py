@@ -217,7 +217,7 @@ def test_heartbeats_overtake_a_large_frame() -> None:
     for index in (idle, busy):
         session.send(index, heartbeat(1))
     *fragments, beats = outgoing_messages(session)
-    assert {each.WhichOneof("kind") for each in fragments} == {"fragment"}
+    assert {fragment.WhichOneof("kind") for fragment in fragments} == {"fragment"}
     assert list(beats.heartbeats.nodes) == [idle, busy]
 
 
@@ -237,10 +237,10 @@ def test_agents_get_keepalives_while_responses_are_delayed() -> None:
 def test_heartbeat_with_a_nonce_is_forwarded_to_the_controller() -> None:
     session = new_session()
     index = session.open(AgentStream(), hello("n1"))
-    asking = nodelink_pb2.ConnectRequest(heartbeat={"ping_ms": 7, "nonce": b"n"})
-    session.send(index, asking)
+    heartbeat = nodelink_pb2.ConnectRequest(heartbeat={"ping_ms": 7, "nonce": b"n"})
+    session.send(index, heartbeat)
     [message] = session.messages(0.0)
-    assert message.requests.requests[-1].request == asking
+    assert message.requests.requests[-1].request == heartbeat
 
 
 async def frames_of(passage: AgentStream) -> list[nodelink_pb2.ConnectResponse]:

@@ -128,13 +128,13 @@ def test_small_fluctuations_are_reported_when_they_accumulate(node: ReporterHarn
     node.state.link_quality.bandwidth_kbps = 1000
     node.state.link_quality.loss_pct = 0.5
     assert node.reports()
-    told = []
+    received = []
     for _ in range(10):
         node.state.runtime.battery_pct -= 1
         node.state.link_quality.bandwidth_kbps += 5
         node.state.link_quality.loss_pct = 2.0 - node.state.link_quality.loss_pct
-        told.append(node.reports())
-    assert told == [False] * 4 + [True] + [False] * 4 + [True]
+        received.append(node.reports())
+    assert received == [False] * 4 + [True] + [False] * 4 + [True]
     node.state.link_quality.loss_pct = 20.0
     assert node.reports()
     node.state.runtime.ClearField("battery_pct")
@@ -208,5 +208,5 @@ async def test_new_firmware_is_reported_once_even_across_a_restart(node: Reporte
     await start()
     await start()
     reports = [node.backlog.next_after(number) for number in range(node.backlog.waiting)]
-    [event] = [each.local_event for each in reports if each and each.HasField("local_event")]
+    [event] = [report.local_event for report in reports if report and report.HasField("local_event")]
     assert (event.type, dict(event.values)) == ("firmware_updated", {"version": "1.1", "previous_version": "1.0"})

@@ -77,9 +77,9 @@ async def test_directory_is_opened_once_the_disk_is_writable(monkeypatch: pytest
     tries = iter([DiskUnwritable("full"), DiskUnwritable("full"), None])
 
     def opens() -> str:
-        refusal = next(tries)
-        if refusal is not None:
-            raise refusal
+        rejection = next(tries)
+        if rejection is not None:
+            raise rejection
         return "opened"
 
     stop = asyncio.Event()

@@ -143,7 +143,7 @@ async def test_file_corrupted_on_disk_is_downloaded_again(tmp_path: Path) -> Non
 
 async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained(tmp_path: Path) -> None:
     kept, old, used, new = (Parent(bytes([n]) * 1000) for n in range(4))
-    digests = [sha256_digest(each.content) for each in (kept, old, used, new)]
+    digests = [sha256_digest(release.content) for release in (kept, old, used, new)]
     await payloads_in(tmp_path, None, 3000).store_upload(digests[0], kept.send)
     for digest, parent in zip(digests[1:3], (old, used), strict=True):
         await read(payloads_in(tmp_path, parent, 3000), digest)
@@ -159,7 +159,7 @@ async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained
 
 async def test_payload_needed_for_rollback_is_not_evicted(tmp_path: Path) -> None:
     old, other, new = (Parent(bytes([n]) * 1000) for n in range(3))
-    digests = [sha256_digest(each.content) for each in (old, other, new)]
+    digests = [sha256_digest(release.content) for release in (old, other, new)]
     for digest, parent in zip(digests[:2], (old, other), strict=True):
         await read(payloads_in(tmp_path, parent), digest)
     os.utime(tmp_path / "cached" / payload_file_name(digests[0]), (1, 1))
@@ -216,13 +216,13 @@ async def test_upload_completes_a_stalled_download(tmp_path: Path) -> None:
     parent, uploader = Parent(), Parent()
     parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
-    asking = payloads.read(DIGEST, 0)
-    await anext(asking)
+    download = payloads.read(DIGEST, 0)
+    await anext(download)
     await payloads.store_upload(DIGEST, uploader.send)
     assert uploader.offsets == [CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).uploaded
     assert await payloads.list_complete() == [DIGEST]
     with pytest.raises(PayloadUnavailable, match="interrupted"):
-        async for _ in asking:
+        async for _ in download:
             pass
     assert await read(payloads) == CONTENT

@@ -60,7 +60,7 @@ def test_default_value_is_exempt_from_validation() -> None:
 
 
 @pytest.mark.parametrize(
-    ("table", "says"),
+    ("table", "expected_text"),
     [
         ({"nam": "a"}, "unknown setting nam; valid settings: name, plan, doors"),
         ({}, "name is required"),
@@ -87,10 +87,10 @@ def test_default_value_is_exempt_from_validation() -> None:
         ({"notes": {"release": 2.10}}, "notes.release is 2.1, but must be a string"),
     ],
 )
-def test_invalid_value_is_rejected_with_its_location(table: dict[str, object], says: str) -> None:
-    with pytest.raises(ValueError) as refused:  # noqa: PT011 - its text is compared below
+def test_invalid_value_is_rejected_with_its_location(table: dict[str, object], expected_text: str) -> None:
+    with pytest.raises(ValueError) as exc_info:  # noqa: PT011 - its text is compared below
         from_table(Room, {"name": "a", **table} if table else {})
-    assert says in str(refused.value)
+    assert expected_text in str(exc_info.value)
 
 
 @pytest.mark.parametrize(("length", "shown"), [(78, r"'x{78}'"), (200, r"'x{79}\.\.\. \(truncated\)")])

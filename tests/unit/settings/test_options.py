@@ -20,10 +20,10 @@ def program(**given: object) -> None:
 
 
 def test_usage_or_type_determines_whether_an_option_takes_a_value() -> None:
-    ran = CliRunner().invoke(program, ["-n", "a", "--tag", "b", "--size", "large", "--force"])
-    assert ran.output == "{'who': 'a', 'tags': ('b',), 'size': 'large', 'force': True}\n"
-    ran = CliRunner().invoke(program, [])
-    assert ran.output == "{'who': None, 'tags': (), 'size': 'small', 'force': False}\n"
+    result = CliRunner().invoke(program, ["-n", "a", "--tag", "b", "--size", "large", "--force"])
+    assert result.output == "{'who': 'a', 'tags': ('b',), 'size': 'large', 'force': True}\n"
+    result = CliRunner().invoke(program, [])
+    assert result.output == "{'who': None, 'tags': (), 'size': 'small', 'force': False}\n"
 
 
 def test_the_help_shows_options_in_order_with_their_values_and_defaults() -> None:

@@ -44,7 +44,7 @@ ON, OFF = secure_boot_event(is_on=True), secure_boot_event(is_on=False)
 
 
 def pcrs_of(events: Sequence[Event]) -> list[bytes]:
-    return [extend_register(each.digest for each in events if each.pcr == pcr) for pcr in QUOTED_PCRS]
+    return [extend_register(event.digest for event in events if event.pcr == pcr) for pcr in QUOTED_PCRS]
 
 
 def describe_secure_boot(log: bytes, measured: Sequence[Event] = EVENTS) -> str:
@@ -179,7 +179,7 @@ def test_forged_program_paths_are_sanitized_and_bounded() -> None:
     [
         ([*replace_event(ON, OFF), ON], SECURE_BOOT_STATE_OFF),
         (replace_event(ON, OFF._replace(type=EV_IPL, data=ON.data)), SECURE_BOOT_STATE_OFF),
-        ([*(each._replace(type=EV_IPL) for each in replace_event(ON)), ON], 0),
+        ([*(event._replace(type=EV_IPL) for event in replace_event(ON)), ON], 0),
         ([*EVENTS, event(7, EV_IPL, variable_data(SHIM_VARIABLE, "MokSBState", b"\1"))], SECURE_BOOT_STATE_OFF),
     ],
     ids=["appended", "relabelled", "hidden separator", "shim checks nothing"],

@@ -59,7 +59,7 @@ def mutations_of(data: bytes) -> st.SearchStrategy[bytes]:
     overwritten = st.builds(
         lambda at, new: data[:at] + new + data[at + len(new) :], offsets, st.binary(min_size=1, max_size=3)
     )
-    return (overwritten | offsets.map(lambda at: data[:at])).filter(lambda each: each != data)
+    return (overwritten | offsets.map(lambda at: data[:at])).filter(lambda candidate: candidate != data)
 
 
 @given(mutations_of(RSA_PUBLIC) | mutations_of(PUBLICS[KeyKind.ENDORSEMENT].data))

@@ -18,14 +18,14 @@ def test_busy_stream_does_not_starve_others() -> None:
     for node in (1, 1, 1, 2, 3):
         queue.put(frame(node, 10))
     queue.drop(3)
-    assert [each.node for each in queue.take(10, 1_000)] == [1, 2, 1, 1]
+    assert [entry.node for entry in queue.take(10, 1_000)] == [1, 2, 1, 1]
 
 
 @given(st.lists(st.builds(frame, st.integers(0, 3), st.integers(0, 300))))
 def test_batches_are_bounded_and_keep_the_order_of_each_stream(frames: list[RelayedRequest]) -> None:
     queue: FairQueue[RelayedRequest] = FairQueue()
-    for each in frames:
-        queue.put(each)
+    for frame in frames:
+        queue.put(frame)
     taken = []
     while queue:
         batch = list(queue.take(5, 200))

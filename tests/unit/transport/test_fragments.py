@@ -30,7 +30,7 @@ def test_each_byte_arrives_once_after_a_disconnect_at_any_offset(message: bytes,
 def test_fragments_can_be_interleaved_and_duplicated() -> None:
     one, other, receiver = Fragmenter(b"abcd"), Fragmenter(b"wxyz"), Reassembler(4, 2, 8)
     first = one.next_fragment(2)
-    assert [receiver.add(each) for each in (first, other.next_fragment(2), first)] == [None] * 3
+    assert [receiver.add(fragment) for fragment in (first, other.next_fragment(2), first)] == [None] * 3
     assert [receiver.add(one.next_fragment(2)), receiver.add(other.next_fragment(2))] == [b"abcd", b"wxyz"]
 
 

@@ -28,10 +28,10 @@ def parts(*words: bytes) -> bytes:
 
 
 def statement() -> nodelink_pb2.AttestationStatement:
-    made = nodelink_pb2.AttestationStatement(scheme="ed25519", public_key=KEY, nonce=NONCE)
-    made.time.seconds, made.time.nanos = 1_800_000_000, 5
-    made.registers.add(name="a", value=HEAD).events.add(name="x", digest=b"d" * 32)
-    return made
+    statement = nodelink_pb2.AttestationStatement(scheme="ed25519", public_key=KEY, nonce=NONCE)
+    statement.time.seconds, statement.time.nanos = 1_800_000_000, 5
+    statement.registers.add(name="a", value=HEAD).events.add(name="x", digest=b"d" * 32)
+    return statement
 
 
 def test_the_messages_are_as_documented() -> None:

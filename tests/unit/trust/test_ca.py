@@ -90,9 +90,9 @@ def test_validity_is_backdated_and_capped_by_the_ca_lifetime(certificate_tree: C
     late = zone.certificate.not_valid_after_utc - timedelta(hours=1)
     last = zone.issue(new_tls_key().public_key(), Kind.NODE, "n1", late)
     assert last.not_valid_after_utc == zone.certificate.not_valid_after_utc
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         zone.issue(new_tls_key().public_key(), Kind.NODE, "n1", late + timedelta(days=1))
-    assert refused.value.reason is Reason.EXPIRED
+    assert exc_info.value.reason is Reason.EXPIRED
     with pytest.raises(CertificateRejected, match="400 days"):
         zone.issue(
             new_tls_key().public_key(), Kind.USER, "alice", certificate_tree.made_at, lifetime=timedelta(days=401)
@@ -111,9 +111,9 @@ def test_ca_loads_only_with_its_matching_key(certificate_tree: CertificateTree) 
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     opened = IssuingCa.from_chain(zone.key, zone.intermediates, roots, at)
     assert opened.certificates == zone.certificates
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         IssuingCa.from_chain(new_tls_key(), zone.intermediates, roots, at)
-    assert refused.value.reason is Reason.KEY_UNSUPPORTED
+    assert exc_info.value.reason is Reason.KEY_UNSUPPORTED
     with pytest.raises(CertificateRejected):
         IssuingCa.from_chain(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
@@ -133,9 +133,9 @@ def test_csr_with_an_unsupported_key_or_invalid_signature_is_rejected() -> None:
     good = bytearray(new_csr(new_tls_key()))
     good[-1] ^= 1
     for request in (*unfit, bytes(good)):
-        with pytest.raises(CertificateRejected) as refused:
+        with pytest.raises(CertificateRejected) as exc_info:
             verify_csr(request)
-        assert refused.value.reason in (Reason.KEY_UNSUPPORTED, Reason.MALFORMED)
+        assert exc_info.value.reason in (Reason.KEY_UNSUPPORTED, Reason.MALFORMED)
     unknown_curve = bytes(good).replace(_P256, b"\x2a\x86\x48\xd3\x3d\x03\x01\x07")
     for garbage in (unknown_curve, b"", b"\x30\x80", b"-----BEGIN", b"x" * (MAX_REQUEST_BYTES + 1)):
         with pytest.raises(CertificateRejected):
@@ -146,6 +146,6 @@ def test_leaf_is_not_issued_for_a_key_that_tls_cannot_use(certificate_tree: Cert
     zone = certificate_tree.authorities["edge-zone-a1"]
     key = SigningKey.generate().public_key()
     assert isinstance(key, ed25519.Ed25519PublicKey)
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         zone.issue(key, Kind.NODE, "n1", certificate_tree.made_at)
-    assert refused.value.reason is Reason.KEY_UNSUPPORTED
+    assert exc_info.value.reason is Reason.KEY_UNSUPPORTED

@@ -107,7 +107,7 @@ def answer_as_another_domain(parent: IssuingCa, name: str, pins: CaPins) -> None
     ca = IssuingCa(ZONE.key, (certificate, *parent.certificates))
     servers = ServerNames([ZONE_NAME], [ZONE_ADDRESS])
     leaf = ca.issue(new_tls_key().public_key(), Kind.CONTROLLER, "alias", NOW, servers=servers)
-    chain = [to_der(each) for each in (leaf, *ca.intermediates)]
+    chain = [to_der(certificate) for certificate in (leaf, *ca.intermediates)]
     verify_server(chain, ROOT.certificates, name, pins, build_anchor(ZONE.certificates))
 
 
@@ -202,7 +202,7 @@ def certify_zone_key(parent: IssuingCa, domain: str, generation: int) -> Issuing
 def contact(ca: IssuingCa, pins: CaPins, previous: IssuingCa | None = None) -> None:
     key, servers = new_tls_key().public_key(), ServerNames([], [ZONE_ADDRESS])
     leaf = ca.issue(key, Kind.CONTROLLER, "site", NOW, servers=servers)
-    chain = [to_der(each) for each in (leaf, *ca.intermediates)]
+    chain = [to_der(certificate) for certificate in (leaf, *ca.intermediates)]
     anchor = build_anchor(previous.certificates) if previous else None
     verify_server(chain, ROOT.certificates, ZONE_ADDRESS, pins, anchor)
 

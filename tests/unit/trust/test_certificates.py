@@ -42,9 +42,9 @@ def issue_chain(
 
 
 def reason_of(chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: datetime | None = None) -> Reason:
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         verify_chain(chain, tree.root.certificates, at or tree.made_at)
-    return refused.value.reason
+    return exc_info.value.reason
 
 
 def forge_certificate(
@@ -147,9 +147,9 @@ def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     at, roots = certificate_tree.made_at, certificate_tree.root.certificates
     chain = verify_chain((leaf, *false_region.intermediates), roots, at)
     assert chain.path == ("global", "region-a", "edge-zone-a1", "region-b")
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(leaf, [certificate_tree.authorities["region-b"].certificate], at)
-    assert refused.value.reason is Reason.UNKNOWN_ISSUER
+    assert exc_info.value.reason is Reason.UNKNOWN_ISSUER
 
 
 def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
@@ -181,9 +181,9 @@ def test_leaf_cannot_issue_certificates(certificate_tree: CertificateTree, zone:
 
 def test_ca_certificate_cannot_authenticate_a_client(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(zone.certificate, [zone.certificates[1]], certificate_tree.made_at)
-    assert refused.value.reason is Reason.NOT_A_LEAF
+    assert exc_info.value.reason is Reason.NOT_A_LEAF
 
 
 @pytest.mark.parametrize(
@@ -207,12 +207,12 @@ def test_leaf_is_verified_only_against_known_cas(certificate_tree: CertificateTr
     renewed = create_child_ca(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
     assert check_issued(leaf, [renewed.certificate, zone.certificate], at) == zone.certificate
     for known in ([], [renewed.certificate], [certificate_tree.root.certificate]):
-        with pytest.raises(CertificateRejected) as refused:
+        with pytest.raises(CertificateRejected) as exc_info:
             check_issued(leaf, known, at)
-        assert refused.value.reason is Reason.UNKNOWN_ISSUER
-    with pytest.raises(CertificateRejected) as refused:
+        assert exc_info.value.reason is Reason.UNKNOWN_ISSUER
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(leaf, [zone.certificate], at + timedelta(days=2))
-    assert refused.value.reason is Reason.EXPIRED
+    assert exc_info.value.reason is Reason.EXPIRED
 
 
 def test_ca_chain_is_verified_without_a_leaf(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
@@ -234,28 +234,28 @@ def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None
         (to_pem(certificates[:1] * (MAX_CHAIN_LENGTH + 1)), Reason.TOO_LARGE),
         (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", Reason.MALFORMED),
     ):
-        with pytest.raises(CertificateRejected) as refused:
+        with pytest.raises(CertificateRejected) as exc_info:
             parse_pem(data)
-        assert refused.value.reason is reason
+        assert exc_info.value.reason is reason
 
 
 def test_invalid_x509_version_is_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     leaf, *_ = issue_chain(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
     assert version_3 in to_der(leaf)
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         parse_der(to_der(leaf).replace(version_3, version_67, 1))
-    assert refused.value.reason is Reason.MALFORMED
+    assert exc_info.value.reason is Reason.MALFORMED
 
 
 def test_mutated_certificate_is_rejected_without_crashing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    chance = Random(4)
+    rng = Random(4)
     leaf, *above = issue_chain(zone, certificate_tree.made_at)
     good = to_der(leaf)
     for _ in range(500):
         bad = bytearray(good)
-        for _ in range(chance.randint(1, 4)):
-            bad[chance.randrange(len(bad))] ^= 1 << chance.randrange(8)
+        for _ in range(rng.randint(1, 4)):
+            bad[rng.randrange(len(bad))] ^= 1 << rng.randrange(8)
         if bytes(bad) == good:
             continue
         with pytest.raises(TrustError):

@@ -100,26 +100,26 @@ def to_pem_of(tree: CertificateTree) -> bytes:
 def test_renewal_is_detected_and_an_invalid_renewal_is_ignored(
     certificate_tree: CertificateTree, files: TrustFiles
 ) -> None:
-    held = ReloadedCredentials(files)
-    first = held.current
-    assert not held.reload()
+    credentials = ReloadedCredentials(files)
+    first = credentials.current
+    assert not credentials.reload()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
-    assert held.reload()
-    second = held.current
+    assert credentials.reload()
+    second = credentials.current
     assert second.leaf != first.leaf
     files.certificate.write_bytes(b"torn")
     for _ in range(2):
         with pytest.raises(FilesUnusable):
-            held.reload()
-    assert held.current is second
+            credentials.reload()
+    assert credentials.current is second
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
-    assert held.reload()
+    assert credentials.reload()
 
 
 def test_touching_a_file_is_not_a_renewal(files: TrustFiles) -> None:
-    held = ReloadedCredentials(files)
+    credentials = ReloadedCredentials(files)
     os.utime(files.certificate, (1, 1))
-    assert not held.reload()
+    assert not credentials.reload()
 
 
 def test_file_is_not_overwritten_unless_allowed(tmp_path: Path) -> None:

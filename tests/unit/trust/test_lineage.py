@@ -65,7 +65,7 @@ def test_long_lineage_retains_the_first_and_last_entries(certificate_tree: Certi
     made = line(certificate_tree, MAX_RENEWED_FROM + 4)
     began, _, renewed_from = get_lineage(made[-1])
     assert began == made[0].not_valid_before_utc
-    latest = [sha256_fingerprint(each) for each in reversed(made[-MAX_RENEWED_FROM:-1])]
+    latest = [sha256_fingerprint(certificate) for certificate in reversed(made[-MAX_RENEWED_FROM:-1])]
     assert list(renewed_from) == [*latest, sha256_fingerprint(made[0])]
 
 

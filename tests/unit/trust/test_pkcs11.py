@@ -41,9 +41,9 @@ def test_uri_round_trips() -> None:
     ],
 )
 def test_ambiguous_uri_is_rejected_and_not_echoed(text: str) -> None:
-    with pytest.raises(KeyUnreadable) as caught:
+    with pytest.raises(KeyUnreadable) as exc_info:
         KeyUri.for_service(text)
-    assert "7351" not in str(caught.value)
+    assert "7351" not in str(exc_info.value)
 
 
 def test_tls_and_event_signing_keys_cannot_be_pkcs11_uris() -> None:

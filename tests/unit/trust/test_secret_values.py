@@ -46,7 +46,7 @@ def test_value_moved_to_another_field_cannot_be_decrypted() -> None:
 
 
 def test_list_can_be_reordered() -> None:
-    users: Json = [{"key": secret(each, "users", "key")} for each in ("a", "b")]
+    users: Json = [{"key": secret(name, "users", "key")} for name in ("a", "b")]
     assert isinstance(users, list)
     assert decrypt_secrets({"users": users[::-1]}, KEY) == {"users": [{"key": "b"}, {"key": "a"}]}
 

@@ -33,7 +33,7 @@ ZONE = create_child_ca(TOP, "zone", NOW)
 
 
 def roots(*authorities: IssuingCa) -> list[bytes]:
-    return [to_der(each.certificate) for each in authorities]
+    return [to_der(authority.certificate) for authority in authorities]
 
 
 def node() -> Credentials:

@@ -65,9 +65,9 @@ def keys_of(provider: Provider) -> TokenKeys:
 
 
 def rejection_reason(provider: Provider, token: str, now: datetime = NOW, **changed: Any) -> TokenReason:
-    with pytest.raises(TokenRejected) as refused:
+    with pytest.raises(TokenRejected) as exc_info:
         verify_token(token, keys_of(provider), rules(**changed), now)
-    return refused.value.reason
+    return exc_info.value.reason
 
 
 KEYS: dict[str, Any] = {
@@ -99,8 +99,8 @@ def test_token_can_have_multiple_audiences(provider: Provider) -> None:
 
 def test_user_and_group_claims_are_configurable(provider: Provider) -> None:
     token = provider.token("u-17", at=NOW, preferred_username="bob", roles=["sre"])
-    said = rules(name_claim="preferred_username", groups_claim="roles")
-    person = verify_token(token, keys_of(provider), said, NOW)
+    custom_rules = rules(name_claim="preferred_username", groups_claim="roles")
+    person = verify_token(token, keys_of(provider), custom_rules, NOW)
     assert (person.principal, person.groups) == ("oidc:bob@corp", ("group:sre@corp",))
     without_groups = verify_token(token, keys_of(provider), rules(groups_claim=""), NOW)
     assert without_groups.groups == ()
@@ -126,7 +126,7 @@ def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("told", "groups"),
+    ("groups_claim", "groups"),
     [
         ("noc", ("group:noc@corp",)),
         (["noc", None, ["sre"], "Domain Users"], ("group:noc@corp",)),
@@ -138,8 +138,10 @@ def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None
     ],
     ids=str,
 )
-def test_invalid_groups_do_not_affect_valid_groups(provider: Provider, told: Any, groups: tuple[str, ...]) -> None:
-    person = verify_token(sign_raw_claims(provider, groups=told), keys_of(provider), rules(), NOW)
+def test_invalid_groups_do_not_affect_valid_groups(
+    provider: Provider, groups_claim: Any, groups: tuple[str, ...]
+) -> None:
+    person = verify_token(sign_raw_claims(provider, groups=groups_claim), keys_of(provider), rules(), NOW)
     assert (person.principal, person.groups) == ("oidc:alice@corp", groups)
 
 

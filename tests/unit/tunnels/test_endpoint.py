@@ -50,7 +50,7 @@ async def test_stalled_reader_blocks_only_its_own_direction() -> None:
             is_enough.set()
 
     ends = Endpoint(near, LocalIO(endless, take_some)), Endpoint(far, LocalIO(endless, take_all))
-    await first_done(*(each.run() for each in ends), is_enough.wait())
+    await first_done(*(end.run() for end in ends), is_enough.wait())
     assert 0 < far.sent_bytes - taken_bytes <= MAX_WINDOW_BYTES
 
 

@@ -108,14 +108,14 @@ def _desired_state(which: int) -> node_pb2.DesiredState:
 def actual_state(number: int) -> node_pb2.ActualState:
     """Returns the state that a node reports, without measurements."""
     desired = _desired_state(number % DECLARATIONS).components["gateway"]
-    chance = random.Random(number)
+    rng = random.Random(number)
     config_hash = compute_configuration_hash(desired.configuration)
-    applied_us = time.time_ns() // 1000 - chance.randrange(_MONTH_US)
+    applied_us = time.time_ns() // 1000 - rng.randrange(_MONTH_US)
     update = node_pb2.ComponentUpdate(
         version=desired.target_version,
         config_hash=config_hash,
         state=node_pb2.UPDATE_STATE_SUCCEEDED,
-        start_time=timestamp(applied_us - chance.randrange(60 * US_PER_S)),
+        start_time=timestamp(applied_us - rng.randrange(60 * US_PER_S)),
         update_time=timestamp(applied_us),
         previous_version="1.4.6",
     )

@@ -48,5 +48,5 @@ def _go_build(program: Path, package: str) -> None:
 
 def _with_imports(file: FileDescriptor) -> set[FileDescriptor]:
     """Returns a file of the contract, and all of the contract that it needs."""
-    own = (each for each in file.dependencies if each.package in _PACKAGES)
+    own = (dependency for dependency in file.dependencies if dependency.package in _PACKAGES)
     return {file}.union(*map(_with_imports, own))

@@ -54,7 +54,7 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     blobs, reader = scripted.blobs, ImageReader(scripted.open("app:1"))
     good, foreign = signature_of(reader.digest), signature_of(image.id)
     huge = {**blobs.add(BUNDLE, b"huge"), "size": 2**40}
-    bad = [artifact(blobs, each) for each in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)]
+    bad = [artifact(blobs, layer) for layer in (blobs.add(BUNDLE, foreign), blobs.add(BUNDLE, b"["), huge)]
     pages = [blobs.index(*bad, blobs.add(oci.MANIFEST, b"{}")), blobs.index(artifact(blobs, blobs.add(BUNDLE, good)))]
     kind = {"Content-Type": oci.INDEX}
     scripted.answers[f"/v2/app/referrers/{reader.digest}"] = HttpResponse(
@@ -65,13 +65,13 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
 
     evidence = collect_evidence(reader, reader.digest, warnings.append)
 
-    assert [each.document for each in evidence.signatures] == [good]
+    assert [signature.document for signature in evidence.signatures] == [good]
     assert len(warnings) == 4
     assert "refers to a different image" in "".join(warnings)
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "expected_text"),
     [
         (HttpResponse(503), "503"),
         (
@@ -83,11 +83,11 @@ def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     ],
 )
 def test_failure_to_list_referrers_is_not_treated_as_an_empty_list(
-    scripted: ScriptedRegistry, image: oci.Image, answer: HttpResponse, told: str
+    scripted: ScriptedRegistry, image: oci.Image, answer: HttpResponse, expected_text: str
 ) -> None:
     reader = ImageReader(scripted.open("app:1"))
     scripted.answers[f"/v2/app/referrers/{reader.digest}"] = answer
-    with pytest.raises((ClientError, oci.InvalidImage), match=told):
+    with pytest.raises((ClientError, oci.InvalidImage), match=expected_text):
         collect_evidence(reader, reader.digest, print)
 
 
@@ -101,11 +101,11 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
     attached = artifact(blobs, blobs.add("text/spdx+json", b"attached"))
     scripted.tag(f"{fallback_tag(manifest['digest'])}.sbom", attached["digest"])
     sboms = collect_evidence(ImageReader(scripted.open("app:1")), manifest["digest"], print).sboms
-    assert {each.document for each in sboms} == {b"attached", b'{"by":"builder"}'}
+    assert {sbom.document for sbom in sboms} == {b"attached", b'{"by":"builder"}'}
 
 
 @pytest.mark.parametrize(
-    ("part", "answer", "told"),
+    ("part", "answer", "expected_text"),
     [
         ("tag", HttpResponse(200, ENDLESS), "exceeds 4194304 bytes"),
         ("tag", HttpResponse(200, b"<html>"), "not valid JSON"),
@@ -126,7 +126,7 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
     ],
 )
 def test_malicious_response_is_size_limited_and_reported(
-    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, part: str, answer: HttpResponse, told: str
+    scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, part: str, answer: HttpResponse, expected_text: str
 ) -> None:
     paths = {
         "tag": "manifests/1",
@@ -135,7 +135,7 @@ def test_malicious_response_is_size_limited_and_reported(
         "layer": f"blobs/{image.layers[0].digest}",
     }
     scripted.answers[f"/v2/app/{paths[part]}"] = answer
-    with pytest.raises((ClientError, oci.InvalidImage), match=told):
+    with pytest.raises((ClientError, oci.InvalidImage), match=expected_text):
         saved_blobs(ImageReader(scripted.open("app:1")), tmp_path)
 
 

@@ -49,8 +49,8 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path / "root") as served:
-        yield served
+    async with serve_root(tmp_path / "root") as controller:
+        yield controller
 
 
 @pytest.fixture
@@ -88,8 +88,8 @@ async def run_webhook(root: Controller, hook: WebhookReceiver, **settings: Any) 
 
 def types(hook: WebhookReceiver) -> list[str]:
     """The types of the messages that a receiver accepted. It recognises repetitions by their ids."""
-    told = {id_: type_.removeprefix("attention.") for id_, type_, _ in hook.accepted}
-    return list(told.values())
+    alert_types = {id_: type_.removeprefix("attention.") for id_, type_, _ in hook.accepted}
+    return list(alert_types.values())
 
 
 async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(root: Controller, hook: WebhookReceiver) -> None:
@@ -193,8 +193,8 @@ async def audit(root: Controller, *numbers: int) -> None:
 
 def numbers(siem: SyslogReceiver) -> list[int]:
     """The numbers of the test's entries, each once, in the order of their first arrival."""
-    entries = {each["id"]: each["record"] for each in siem.entries()}
-    return [int(each["resource"]) for each in entries.values() if each["action"] == "test"]
+    entries = {entry["id"]: entry["record"] for entry in siem.entries()}
+    return [int(entry["resource"]) for entry in entries.values() if entry["action"] == "test"]
 
 
 async def position(root: Controller) -> int:

@@ -55,7 +55,7 @@ from tools.lab.boot import EV_IPL, KERNEL, LOADERS, Event, boot, boot_events, ef
 from tools.lab.swtpm import Swtpm
 from tools.lab.waiting import until
 
-RULES = [{"register": each} for each in BOOT_RULES]
+RULES = [{"register": rule} for rule in BOOT_RULES]
 ATTESTER = Attester(CONTROLLER, "n1", "s1", "run-1")
 
 
@@ -98,9 +98,9 @@ class Machine:
     async def quoted(
         self, nonce: bytes = bytes(32), known: bytes = b"", attester: Attester = ATTESTER
     ) -> AttestationStatement:
-        said = signed_statement(nonce, *attester[1:])
-        await asyncio.to_thread(quote, self.keys.attestation, attester, said, self.log, known)
-        return said
+        statement = signed_statement(nonce, *attester[1:])
+        await asyncio.to_thread(quote, self.keys.attestation, attester, statement, self.log, known)
+        return statement
 
     async def answer(self) -> Any:
         """Answers the next challenge, and returns the record, which must change."""
@@ -116,19 +116,19 @@ class Machine:
         await request_attestation(self.controller)
         return await self.answer()
 
-    def decision(self, said: AttestationStatement) -> Any:
+    def decision(self, statement: AttestationStatement) -> Any:
         """Returns what the controller would record."""
         state, now_ms = self.controller.state, self.controller.replica.steady_clock.now_ms()
-        challenge = Challenge(said.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1"))
-        submission = verify_challenge_response(state, ROOT, challenge, said, Ed25519Verifier(), self.counters)
+        challenge = Challenge(statement.nonce, ATTESTER, b"", 0, None, known_boot=read_known_boot(state, ROOT, "n1"))
+        submission = verify_challenge_response(state, ROOT, challenge, statement, Ed25519Verifier(), self.counters)
         released = ReleasedPrograms(AdmissionPolicy(state, now_ms))
         decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
 
-    def refusal(self, said: AttestationStatement) -> str:
-        with pytest.raises(StatementRejected) as refused:
-            self.decision(said)
-        return refused.value.reason
+    def refusal(self, statement: AttestationStatement) -> str:
+        with pytest.raises(StatementRejected) as exc_info:
+            self.decision(statement)
+        return exc_info.value.reason
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
 
 def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[str, Any]:
     """Returns, by aspect, the facts of a verified artifact that states an invented kernel and the boot loaders."""
-    digest, *loaders = (f"sha256:{efi_start_event(each).digest.hex()}" for each in (kernel, *LOADERS))
+    digest, *loaders = (f"sha256:{efi_start_event(program).digest.hex()}" for program in (kernel, *LOADERS))
     spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)
     spec.measurements.kernels.add(digest=digest)
     spec.measurements.boot_loaders.extend(attestation_pb2.MeasuredPart(digest=e) for e in loaders)
@@ -207,7 +207,7 @@ async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(controller: Co
         ([*boot_events("other"), good], "EFI program 3 of 4"),
         ([*hidden, good], "EFI program 3 of 4"),
         ([*boot_events(), bad], "EFI program 4 of 4"),
-        ([each for each in boot_events() if each != good], "none of the booted EFI programs"),
+        ([event for event in boot_events() if event != good], "none of the booted EFI programs"),
         (boot_events(secure_boot=False), "secure boot is off"),
         ([], "did not measure the secure boot state"),
     ):
@@ -286,15 +286,15 @@ async def test_inactive_pcr_bank_cannot_attest_the_boot(
 
 async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(controller: Controller, machine: Machine) -> None:
     await machine.start(controller)
-    said, others = machine.sent, (*range(8, 17), 23)
-    pcr_digest = said.quote.attest[-32:]
+    statement, others = machine.sent, (*range(8, 17), 23)
+    pcr_digest = statement.quote.attest[-32:]
     machine.boot([e._replace(pcr=others[e.pcr]) for e in boot_events() if e.pcr < len(others)])
-    digest = hashlib.sha256(statement_message(said, ATTESTER)).digest()
-    said.quote.attest, said.signature = await asyncio.to_thread(
+    digest = hashlib.sha256(statement_message(statement, ATTESTER)).digest()
+    statement.quote.attest, statement.signature = await asyncio.to_thread(
         machine.swtpm.tpm.quote, machine.keys.attestation.wrapped, {"sha256": others}, digest
     )
-    assert said.quote.attest[-32:] == pcr_digest
-    assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(said))
+    assert statement.quote.attest[-32:] == pcr_digest
+    assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(statement))
 
 
 async def test_quote_must_use_the_bound_key_and_cover_the_statement(controller: Controller, machine: Machine) -> None:
@@ -309,15 +309,15 @@ async def test_quote_must_use_the_bound_key_and_cover_the_statement(controller: 
         ({"boot_log": b"x"}, "PARTS_CONTRADICT"),
         ({"boot_log": bytes(MAX_BOOT_LOG_BYTES + 1)}, "OVERSIZED"),
     ):
-        said = await machine.quoted()
-        said.MergeFrom(AttestationStatement(**change))
-        assert machine.refusal(said) == reason
-    said = await machine.quoted()
-    said.quote.pcr_values[4] = bytes(32)
-    assert machine.refusal(said) == "PARTS_CONTRADICT"
-    said = await machine.quoted()
+        statement = await machine.quoted()
+        statement.MergeFrom(AttestationStatement(**change))
+        assert machine.refusal(statement) == reason
+    statement = await machine.quoted()
+    statement.quote.pcr_values[4] = bytes(32)
+    assert machine.refusal(statement) == "PARTS_CONTRADICT"
+    statement = await machine.quoted()
     await machine.bind(controller)
-    assert machine.refusal(said) == "KEY_NOT_BOUND"
+    assert machine.refusal(statement) == "KEY_NOT_BOUND"
     await write_records(controller, "nodes/n1", tpm_binding=tpm_pb2.TpmBinding(time={"seconds": 1}))
     assert machine.refusal(await machine.quoted()) == "KEY_NOT_BOUND"
 

@@ -124,7 +124,7 @@ async def test_rotation_identifies_tpm_enrollments_by_node_name(site: TpmSite, m
     monkeypatch.setitem(vars(demand), "outgoing_keys", {compute_certificate_key_hash(node.own.ca_chain[0])})
     others = MagicMock(recovery_window=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
-    found = [each.straggler.principal async for each in search._check_nodes(demand)]  # noqa: SLF001
+    found = [entry.straggler.principal async for entry in search._check_nodes(demand)]  # noqa: SLF001
     assert found == ["node:n1", "node:n2"]
 
 

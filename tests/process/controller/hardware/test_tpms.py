@@ -201,7 +201,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     assert await genuine.enroll()
     assert genuine.items() == [kinds.ENROLLMENT_PENDING]
     shown = (await site.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest())).enrollments
-    assert {each.name: (each.node, each.tpm.manufacturer) for each in shown} == {
+    assert {entry.name: (entry.node, entry.tpm.manufacturer) for entry in shown} == {
         forger.enrollment: ("n2", ""),
         genuine.enrollment: ("n2", "acme"),
     }
@@ -285,7 +285,7 @@ async def test_listed_tpm_reenrolls_automatically(site: TpmSite) -> None:
     await node.make_keys()
     assert not await node.enroll()
     assert not await node.link()
-    cases = [each.details["case"] for each in site.zone.audited("node.tpm_bound")]
+    cases = [record.details["case"] for record in site.zone.audited("node.tpm_bound")]
     assert cases == ["new", "cleared", "reinstalled"]
     await site.list(node, "")
     await node.clear()
@@ -341,8 +341,8 @@ async def test_revoked_node_needs_a_new_token_to_reenroll(site: TpmSite) -> None
     await expect_rpc_status(node.recover(), "was revoked")  # The earlier certificate has the same key.
     await expect_rpc_status(node.enroll(), "was revoked")
     await node.clear()
-    for each in ("", token, await site.zone.token()):
-        await expect_rpc_status(node.enroll(each), "was revoked")
+    for candidate in ("", token, await site.zone.token()):
+        await expect_rpc_status(node.enroll(candidate), "was revoked")
     assert not await node.enroll(await site.zone.token(node="n1"))
     assert not await node.link()
 
@@ -403,7 +403,7 @@ async def test_old_disk_copy_cannot_confirm_a_wipe(site: TpmSite) -> None:
 
 def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:
     root = root_controller()
-    own, hostile, _ = (child_controller(root, f"{each}-control", each) for each in "abc")
+    own, hostile, _ = (child_controller(root, f"{domain}-control", domain) for domain in "abc")
 
     def bind(proposal: Proposal, domain: str, *, creates: bool = True) -> None:
         context = WriteContext(proposal, "user:test", False)

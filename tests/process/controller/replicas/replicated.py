@@ -38,7 +38,7 @@ async def upload_payload(stub: Stub, data: bytes) -> Any:
 
 
 async def read_stream(call: Any) -> bytes:
-    return b"".join([each.data async for each in call])
+    return b"".join([reply.data async for reply in call])
 
 
 class Replicas:
@@ -106,9 +106,9 @@ async def replicas(
     monkeypatch.setattr(replicator, "STORE_RETRY_S", 0.1)
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
-    made = Replicas(tmp_path, etcd.endpoint)
+    replicas = Replicas(tmp_path, etcd.endpoint)
     try:
-        await made.start("r1")
-        yield made
+        await replicas.start("r1")
+        yield replicas
     finally:
-        await made.stop()
+        await replicas.stop()

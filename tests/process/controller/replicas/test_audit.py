@@ -21,8 +21,8 @@ async def test_every_replica_write_has_a_complete_audit_entry(
     etcd.start()
     async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
-        top = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
-        await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
-        check = Auditor(top.stub)
+        root = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
+        await root.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
+        check = Auditor(root.stub)
         await check("DeleteReplica", "delete", "r2 ->", replica="r2")
     assert check.checked == OF_REPLICAS

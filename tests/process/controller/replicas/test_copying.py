@@ -89,7 +89,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
 
     def messages() -> list[str]:
         context = ProbeContext(first.replica, list, first.signals, AttentionLimits(), 0)
-        return [each.message for each in probe_copies.run(context) if each]
+        return [result.message for result in probe_copies.run(context) if result]
 
     first, second, stub = replicas.hosts["r1"], await replicas.start("r2"), replicas.stubs["r1"]
     await replicas.in_step("r1")
@@ -98,7 +98,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
         patched.setattr(second.payloads.store, "ensure_space", refuse)
         assert (await upload_payload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-        assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
+        assert [replica.missing_content for replica in listed.replicas] == ["", "the disk is full"]
         assert messages() == ["replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"]
     await until(lambda: not messages(), "the copy")
     assert list(second.payloads.store.list_retained()) == [sha256_digest(b"large")]
@@ -126,7 +126,10 @@ async def test_blob_writes_do_not_wait_for_a_hung_replica_that_only_polls_for_pa
     await until(uploading.done, "the acknowledgement")
     assert uploading.result().sbom.digest == sha256_digest(SBOM)
     listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
-    assert [each.missing_content for each in listed.replicas] == ["", "the replica is not polling for new content"]
+    assert [replica.missing_content for replica in listed.replicas] == [
+        "",
+        "the replica is not polling for new content",
+    ]
 
 
 async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
@@ -153,7 +156,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     await until(is_complete, "a complete copy of the archive")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
-    assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
+    assert sum(len(entry.write.body().message) == 2000 for entry in second.state.audits) == 30
     assert (await second.log.read(0, 1))[0][0] == 0
 
 

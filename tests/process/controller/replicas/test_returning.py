@@ -43,8 +43,8 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     await replicas.start("r2")
     await replicas.stop("r2")
     missed_from, log = first.state.next_offset, first.log
-    for each in replaced:
-        await (to_thread(operator.start_root) if each == "root" else to_thread(operator.start, DOMAIN))
+    for target in replaced:
+        await (to_thread(operator.start_root) if target == "root" else to_thread(operator.start, DOMAIN))
         for step in (SWITCH, FINISH):
             await to_thread(operator.advance, DOMAIN, step)
     for _ in range(30):

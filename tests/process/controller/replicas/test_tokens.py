@@ -40,7 +40,7 @@ def join(replicas: Replicas, request: join_pb2.JoinReplicaRequest) -> Any:
 
 
 async def count_streamed_bytes(replies: Any) -> int:
-    return sum([len(each.data) async for each in replies])
+    return sum([len(reply.data) async for reply in replies])
 
 
 async def test_join_can_be_retried_until_the_token_is_revoked(replicas: Replicas) -> None:
@@ -73,8 +73,8 @@ async def test_join_response_includes_the_trust_bundle(replicas: Replicas, monke
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
     request.recipient_public_key = key.public_key().public_bytes_raw()
     monkeypatch.setattr(replicas.hosts["r1"].authenticator, "trust_bundle", lambda: bundle)
-    answer = BytesIO(b"".join([each.data async for each in join(replicas, request)]))
-    files = {each.name: each.content(1 << 20) for each in BackupReader(answer, key).members()}
+    answer = BytesIO(b"".join([reply.data async for reply in join(replicas, request)]))
+    files = {member.name: member.content(1 << 20) for member in BackupReader(answer, key).members()}
     assert files[f"{FILES}{TRUST_BUNDLE}"] == bundle.SerializeToString()
 
 

@@ -52,9 +52,9 @@ def place(tmp_path: Path) -> Path:
 @pytest.fixture
 def updater(place: Path, old: Target) -> Updater:
     """The updater of a component that runs the old version."""
-    made = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place), "RESTART": RESTART})
-    made.do("stage", "apply", "commit", target=old)
-    return made
+    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place), "RESTART": RESTART})
+    updater.do("stage", "apply", "commit", target=old)
+    return updater
 
 
 def read_running_marker(place: Path) -> str:
@@ -62,7 +62,7 @@ def read_running_marker(place: Path) -> str:
 
 
 def releases(place: Path) -> list[str]:
-    return sorted(each.parent.name for each in place.glob("releases/**/program"))
+    return sorted(path.parent.name for path in place.glob("releases/**/program"))
 
 
 def test_a_new_component_has_no_version(place: Path) -> None:
@@ -339,7 +339,7 @@ def test_unsafe_permission_bits_are_stripped_from_a_release(updater: Updater, pl
     )
     assert updater.call("stage", Target("3.0", content))[0] == 0
     release = place / "releases/3.0"
-    modes = {each.name: each.stat().st_mode & 0o7777 for each in (release, *release.iterdir())}
+    modes = {path.name: path.stat().st_mode & 0o7777 for path in (release, *release.iterdir())}
     assert modes == {"3.0": 0o755, "shared": 0o755, "helper": 0o755, "open": 0o644, "key": 0o600, "unreadable": 0o400}
 
 

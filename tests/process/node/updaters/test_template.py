@@ -36,9 +36,9 @@ def updater(tmp_path: Path, old: Target) -> Updater:
         "CONFIG": str(place / "config.json"),
         "RESTART": '"$PROGRAM" --version > "$CONFIG.running"',
     }
-    made = Updater(UPDATERS / "template", place, settings)
-    made.do("stage", "apply", "commit", target=old)
-    return made
+    updater = Updater(UPDATERS / "template", place, settings)
+    updater.do("stage", "apply", "commit", target=old)
+    return updater
 
 
 def state(updater: Updater) -> list[str]:

@@ -83,7 +83,7 @@ class Host:
         return read_record(self.component, ComponentRecord) or ComponentRecord()
 
     def is_untouched(self) -> bool:
-        found = {each.name: each.is_file() and each.read_text() for each in self.outside.iterdir()}
+        found = {path.name: path.is_file() and path.read_text() for path in self.outside.iterdir()}
         return found == {"kept": "marker", DIGEST: "marker"}
 
 
@@ -165,7 +165,7 @@ def test_service_adopts_updater_files_written_under_the_agent(host: Host) -> Non
     host.run_until_it_has_acted()
     assert (now / "current/program").read_text() == "one"
     assert stat.S_IMODE((now / "current/program").stat().st_mode) == 0o750
-    assert {each.name for each in now.iterdir()} == {"current", "releases", "inspected"}
+    assert {path.name for path in now.iterdir()} == {"current", "releases", "inspected"}
     assert (earlier / "current/program").exists()  # A running component may use it.
 
 

@@ -78,8 +78,8 @@ class Node:
     def step(self) -> None:
         self.now_s += 10
         self._applications.refresh(self.components)
-        for each in self.components.values():
-            each.step()
+        for component in self.components.values():
+            component.step()
 
     def follow(self, target: Target, name: str = "web") -> Update:
         write_record(self.shared(name), target)
@@ -90,7 +90,7 @@ class Node:
         pytest.fail(str(self.components[name].record))
 
     def files(self) -> list[str]:
-        return sorted(each.name for each in (self.apps / "web").iterdir())
+        return sorted(path.name for path in (self.apps / "web").iterdir())
 
     def calls(self) -> list[str]:
         file = self.apps / "calls"
@@ -151,7 +151,7 @@ def test_application_cannot_take_over_resources_that_it_does_not_own(
     (node.apps / "precious").mkdir(parents=True)
     assert reason in node.follow(node.release("1", content, name), name).reason
     node.follow(Target(updater=PURGED), name)
-    assert [each.name for each in node.apps.iterdir()] == ["precious"]
+    assert [path.name for path in node.apps.iterdir()] == ["precious"]
 
 
 def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: Node) -> None:
@@ -278,7 +278,7 @@ def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
     node.start(root)
     node.step()
     assert (config.read_text(), config.stat().st_mode & 0o777) == ('{"a":"open-sesame-now"}', 0o600)
-    modes = [each.stat().st_mode & 0o777 for each in config.resolve().parents[:4]]
+    modes = [parent.stat().st_mode & 0o777 for parent in config.resolve().parents[:4]]
     assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
     assert node.calls() == ["start web 1"] * 2
     assert not files_leaking(node.path, "open-sesame-now")

@@ -81,7 +81,7 @@ def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host
     assert host.mode() == host.mode("../config.json") == 0o644
     host.run_for(1)
     kept = (host.path / "components/app/generations").iterdir()
-    assert not any("sesame" in each.read_text() for each in kept)
+    assert not any("sesame" in path.read_text() for path in kept)
 
 
 @pytest.mark.parametrize("quoting", ["env_quote", "shell_quote", "tojson", "b64encode"])

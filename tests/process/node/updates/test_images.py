@@ -99,7 +99,7 @@ def test_tampered_blob_is_downloaded_again_and_never_reaches_the_updater(tmp_pat
     update = node.update(target)
     assert (update.state, update.reason) == (UpdateState.STAGING, f"image blob {swapped} is corrupt")
     assert not node.staged.exists()
-    assert [each for each in target.payloads if not node.file(each).exists()] == [swapped]
+    assert [payload for payload in target.payloads if not node.file(payload).exists()] == [swapped]
     assert node.update(node.fetch(digest)).state is UpdateState.SUCCEEDED
 
 

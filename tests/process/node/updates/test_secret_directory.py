@@ -124,13 +124,13 @@ def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(bo
     stored = box.store.apply("default", json.loads(declared), 1)
     before, copies = box.measured, files_leaking(box.path, SECRET)
     assert len(copies) == 5
-    blocks = [(box.path / each).open("rb") for each in (*copies, KEY_FILE)]
+    blocks = [(box.path / path).open("rb") for path in (*copies, KEY_FILE)]
 
     asyncio.run(box.agent().restore())
     box.run_for(31)
-    for each in blocks:
-        with each:
-            assert set(each.read()) == {0}, each.name
+    for block in blocks:
+        with block:
+            assert set(block.read()) == {0}, block.name
     assert not files_leaking(box.path, SECRET)
     assert (box.measured, len(box.restarts)) == (before, 1)
 

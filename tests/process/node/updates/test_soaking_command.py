@@ -37,7 +37,7 @@ async def test_command_completes_when_soak_starts_and_the_service_can_still_roll
 
     def reported() -> set[tuple[int, str]]:
         node.components.describe(state := node_pb2.ActualState())
-        return {(each.state, each.attempt) for part in state.components for each in part.updates}
+        return {(update.state, update.attempt) for part in state.components for update in part.updates}
 
     stop = asyncio.Event()
     process = asyncio.create_task(supervise_updater(settings, tmp_path, stop))

@@ -27,8 +27,8 @@ wait
     alive = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
     assert run_updater(program, "apply", {}, tmp_path, timeout_s=1).exit_code == TIMED_OUT
     os.set_blocking(alive, True)
-    with open(alive, "rb") as told:
-        assert told.read() == b"\n", "this ends with the last writer"
+    with open(alive, "rb") as pipe:
+        assert pipe.read() == b"\n", "this ends with the last writer"
 
 
 def test_endless_updater_output_does_not_exhaust_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +65,7 @@ exec 3>&1
     os.mkfifo(tmp_path / "go")
     others = set(threading.enumerate())
     assert run_updater(Path("sh"), "updater", {}, tmp_path, 600).exit_code == 0
-    started = [each for each in set(threading.enumerate()) - others if each.name == "output"]
+    started = [thread for thread in set(threading.enumerate()) - others if thread.name == "output"]
     (tmp_path / "go").write_text("\n")
     started[0].join()
     assert (tmp_path / "trimmed").exists()

@@ -104,7 +104,7 @@ class Node:
         self.fetched(digest).parent.mkdir(parents=True, exist_ok=True)
         self.fetched(digest).write_text(version)
         documents = [signer.statement(digest, version, counter)] if counter else []
-        signatures = tuple(base64.b64encode(each).decode() for each in documents)
+        signatures = tuple(base64.b64encode(document).decode() for document in documents)
         release = Release(digest=digest, signatures=signatures)
         return Target(version=version, payload=digest, release=release)
 
@@ -113,7 +113,7 @@ class Node:
 
     def offer(self, *successions: bytes) -> None:
         (self.state_dir / OFFERED_FILE).unlink(missing_ok=True)
-        encoded = encode_successions(each.decode() for each in successions)
+        encoded = encode_successions(succession.decode() for succession in successions)
         (self.state_dir / OFFERED_FILE).write_bytes(encoded)
 
     def run(self, target: Target | None = None) -> str:
@@ -166,7 +166,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 def test_rejected_release_is_not_staged_until_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
     assert (node.read("calls"), node.refusal) == ("", "the release is not signed")
-    assert [each.state for each in node.record.history] == [UpdateState.FAILED, UpdateState.SUCCEEDED]
+    assert [entry.state for entry in node.record.history] == [UpdateState.FAILED, UpdateState.SUCCEEDED]
     assert (node.report.grade, node.report.signer, node.report.counter) == (VerificationGrade.STATEMENT, "owner", 2)
     node.start()
     assert node.run(replace(node.release("2"), config="{}")) == "2"

@@ -25,8 +25,8 @@ DOMAINS = (*OWN_DOMAINS * 4, *FOREIGN_DOMAINS)
 NODES = (*OWN_NODES, *NODES_OF_B)
 DIGESTS = (*FOREIGN_DIGESTS, sha256_digest(OWN_CONTENT))
 IDS = ("one", "two")
-VERTICES = (*(f"nodes/{each}" for each in NODES), *(f"domains/{each}" for each in DOMAINS))
-CONTROLLERS = tuple(f"{each}-control" for each in ("zone-a", "zone-b", "region", "global"))
+VERTICES = (*(f"nodes/{node}" for node in NODES), *(f"domains/{domain}" for domain in DOMAINS))
+CONTROLLERS = tuple(f"{domain}-control" for domain in ("zone-a", "zone-b", "region", "global"))
 
 #: The values of text fields, by a pattern for their names. Other text fields stay empty.
 TEXTS = {
@@ -79,16 +79,16 @@ NAMES = {
 }
 
 
-def guessed_request(method: str, chance: random.Random, known: dict[str, list[str]]) -> Any:
+def guessed_request(method: str, rng: random.Random, known: dict[str, list[str]]) -> Any:
     """Returns a request. `known` has names that cannot be guessed, by their collection."""
     form = next(form for pattern, form in NAMES.items() if re.search(pattern, method))
     name = form.format(
-        domain=chance.choice(DOMAINS),
-        id=chance.choice(IDS),
-        node=chance.choice(NODES),
-        **{kind: chance.choice(names) for kind, names in known.items()},
+        domain=rng.choice(DOMAINS),
+        id=rng.choice(IDS),
+        node=rng.choice(NODES),
+        **{kind: rng.choice(names) for kind, names in known.items()},
     )
-    request = _message(METHODS[method].input_type, chance, name, level=0)
+    request = _message(METHODS[method].input_type, rng, name, level=0)
     if method.startswith("Upload"):
         request.data = OWN_CONTENT
     if method == "UploadPayload":
@@ -96,29 +96,29 @@ def guessed_request(method: str, chance: random.Random, known: dict[str, list[st
     return request
 
 
-def _message(kind: Descriptor, chance: random.Random, name: str, level: int) -> Any:
+def _message(kind: Descriptor, rng: random.Random, name: str, level: int) -> Any:
     made: Any = message_factory.GetMessageClass(kind)()
     if kind.name == "Struct":
-        made["setting"] = chance.randrange(3)
+        made["setting"] = rng.randrange(3)
     elif kind.name == "Timestamp":
         made.FromDatetime(utc_now())
     elif not kind.full_name.startswith("google.") and level < 4:
         for field in kind.fields:
             is_updated = level < 2 and field.number == 1 and kind.name.startswith("Update")
             share = 0.8 if field.name == "domain" else 0.25
-            if is_updated or NEEDED.fullmatch(field.name) or chance.random() < share:
-                _fill(made, field, chance, name, level)
+            if is_updated or NEEDED.fullmatch(field.name) or rng.random() < share:
+                _fill(made, field, rng, name, level)
     return made
 
 
-def _fill(made: Any, field: Any, chance: random.Random, name: str, level: int) -> None:
+def _fill(made: Any, field: Any, rng: random.Random, name: str, level: int) -> None:
     value: Any
     if field.message_type is not None:
         if field.message_type.GetOptions().map_entry:
             return
-        value = _message(field.message_type, chance, name, level + 1)
+        value = _message(field.message_type, rng, name, level + 1)
     elif field.enum_type is not None:
-        value = chance.choice(field.enum_type.values[1:]).number
+        value = rng.choice(field.enum_type.values[1:]).number
     elif field.type == FieldDescriptor.TYPE_BOOL:
         value = field.name != "validate_only"
     elif field.name == "page_size":
@@ -129,7 +129,7 @@ def _fill(made: Any, field: Any, chance: random.Random, name: str, level: int) -
         texts = next((v for k, v in TEXTS.items() if re.fullmatch(k, field.name)), None)
         if texts is None:
             return
-        value = chance.choice(texts)
+        value = rng.choice(texts)
     else:
         return
     if field.is_repeated:
@@ -140,12 +140,12 @@ def _fill(made: Any, field: Any, chance: random.Random, name: str, level: int) -
         getattr(made, field.name).CopyFrom(value)
 
 
-def changed_token(token: str, domain: str, chance: random.Random) -> str:
+def changed_token(token: str, domain: str, rng: random.Random) -> str:
     """Returns a page token or a resume token that names another domain, and maybe other positions."""
     # A resume token with a damaged suffix would be rejected before its position is used.
     position, *suffixes = re.split("(?=[.~])", token)
     text = base64.urlsafe_b64decode(position + "=" * (-len(position) % 4)).decode("latin-1")
     text = text.replace("zone-a", domain)
-    if chance.random() < 0.7:
-        text = re.sub(r"\d+(?=\])", lambda _: str(chance.randrange(8)), text)
+    if rng.random() < 0.7:
+        text = re.sub(r"\d+(?=\])", lambda _: str(rng.randrange(8)), text)
     return base64.urlsafe_b64encode(text.encode("latin-1")).decode().rstrip("=") + "".join(suffixes)

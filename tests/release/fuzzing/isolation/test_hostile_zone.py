@@ -151,10 +151,10 @@ class HostileZone(RuleBasedStateMachine):
         seed=seeds,
     )
     def call(self, who: str, at: str, methods: list[str], seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         for method in methods:
-            request = guessed_request(method, chance, self._known)
-            self._turn_pages(who, at, method, request, chance)
+            request = guessed_request(method, rng, self._known)
+            self._turn_pages(who, at, method, request, rng)
 
     @rule(who=people, at=own_places, node=st.sampled_from([*OWN_NODES, *NODES_OF_B]), seed=seeds)
     def read_a_node(self, who: str, at: str, node: str, seed: int) -> None:
@@ -195,7 +195,7 @@ class HostileZone(RuleBasedStateMachine):
     def restore_what_lost(self, who: str, at: str) -> None:
         for reply in self._try(who, at, "ListConflicts", domain="zone-a").replies:
             for conflict in reply.conflicts:
-                for value in (each for each in conflict.values if not each.winner):
+                for value in (value for value in conflict.values if not value.winner):
                     fields = {"controller": value.controller, "sequence": value.sequence}
                     self._try(who, at, "RestoreConflictValue", name=conflict.name, **fields)
                 self._try(who, at, "MergeConflict", name=conflict.name)
@@ -277,7 +277,7 @@ class HostileZone(RuleBasedStateMachine):
             for who in (*ROLES, "friend"):
                 held = grants.for_principal(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
-                assert all(highest.includes(each.role) for each in held), f"{who}'s rights have grown"
+                assert all(highest.includes(binding.role) for binding in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
                 foreign = ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
                 for domain in foreign:
@@ -315,15 +315,15 @@ class HostileZone(RuleBasedStateMachine):
 
     def _send(self, who: str, at: str, method: str, request: Any) -> CallOutcome:
         answer = self._run(self._fleet.call(who, at, method, request))
-        told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
+        description = f"{who} at {at}: {method}({' '.join(str(request).split())})"
         if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
-            note(told)
-        assert MARK not in answer.text, told
+            note(description)
+        assert MARK not in answer.text, description
         # The zone's log has the policies of the domains above it, and its admin may save the log.
-        assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", told
-        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{told}: {answer.refusal}"
+        assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", description
+        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{description}: {answer.refusal}"
         if method == "ReplayLog" and not answer.refusal:
-            assert at == "zone-a", told
+            assert at == "zone-a", description
             self._run(self._fleet.restart_for_replay())
         resolves_conflict = method in ("RestoreConflictValue", "MergeConflict")
         if resolves_conflict and who == "admin" and not answer.refusal:
@@ -332,20 +332,20 @@ class HostileZone(RuleBasedStateMachine):
             self._learn(reply)
         return answer
 
-    def _turn_pages(self, who: str, at: str, method: str, request: Any, chance: random.Random) -> None:
+    def _turn_pages(self, who: str, at: str, method: str, request: Any, rng: random.Random) -> None:
         """Sends a request. If the answer has a token, sends it again with changed ones."""
         for field, token in list(_tokens(self._send(who, at, method, request)))[:1]:
             for domain in ("zone-b", "zone-b", "zone-b", "global"):
-                setattr(request, field, changed_token(token, domain, chance))
+                setattr(request, field, changed_token(token, domain, rng))
                 self._send(who, at, method, request)
 
     def _learn(self, reply: Any) -> None:
         for field, value in reply.ListFields():
             if field.message_type is not None and "name" in field.message_type.fields_by_name:
-                for each in value if field.is_repeated else [value]:
-                    names = self._known.get(each.name.partition("/")[0])
-                    if names is not None and each.name not in names:
-                        names.append(each.name)
+                for item in value if field.is_repeated else [value]:
+                    names = self._known.get(item.name.partition("/")[0])
+                    if names is not None and item.name not in names:
+                        names.append(item.name)
 
 
 def _tokens(answer: CallOutcome) -> Iterator[tuple[str, str]]:
@@ -383,14 +383,14 @@ def run_steps(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
 @pytest.mark.parametrize("who", ROLES)
 def test_no_method_breaks_zone_isolation(who: str) -> None:
     calls = [{"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)]
-    run_steps("nothing", [("call", each) for each in calls])
+    run_steps("nothing", [("call", call) for call in calls])
 
 
 def test_enforced_key_cannot_be_removed_by_a_rollout_null_or_mode() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2} for number, way in enumerate(OVERRIDING)
     ]
-    run_steps("nothing", [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))])
+    run_steps("nothing", [step for attempt in tries for step in (("roll_out_and_override", attempt), ("look", {}))])
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -83,10 +83,10 @@ def old(place: Path) -> Target:
 @pytest.fixture
 def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
     settings = {"PACKAGE": "gateway", "DIRECTORY": str(place)}
-    made = Updater(shared / "updaters" / "apt", place, settings, machine)
-    assert made.inspect() == {}
-    made.do("stage", "apply", "commit", target=old)
-    return made
+    updater = Updater(shared / "updaters" / "apt", place, settings, machine)
+    assert updater.inspect() == {}
+    updater.do("stage", "apply", "commit", target=old)
+    return updater
 
 
 def read_running_marker(place: Path) -> str:
@@ -120,7 +120,7 @@ def versions(machine: Machine) -> str:
 @pytest.fixture
 def preinstalled(machine: Machine, shared: Path, place: Path) -> Updater:
     """The updater of a pair that came with the machine, and is in no source."""
-    machine.run("dpkg", "--install", *(str(each.payload) for each in pair(place, "1")))
+    machine.run("dpkg", "--install", *(str(release.payload) for release in pair(place, "1")))
     machine.run("apt-mark", "auto", "common")
     return Updater(shared / "updaters" / "apt", place, {"PACKAGE": "gateway"}, machine)
 

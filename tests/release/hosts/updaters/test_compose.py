@@ -105,8 +105,8 @@ class ShopProject:
             "souverix.toml": MANIFEST.format(name=self.name).encode(),
             "page.j2": b"{{ values.text }}",
         }
-        for each in ("1", version):
-            files[f"images/{self.image(each)}.tar"] = (self.shared / f"{each}.tar").read_bytes()
+        for image_version in ("1", version):
+            files[f"images/{self.image(image_version)}.tar"] = (self.shared / f"{image_version}.tar").read_bytes()
         files[f"images/{'1' * 64}.tar"] = files[f"images/{self.image('1')}.tar"]
         archive = self.shared / secrets.token_hex(4)
         archive.write_bytes(layer(files))

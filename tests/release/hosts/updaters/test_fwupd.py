@@ -54,9 +54,9 @@ DESCRIPTION = """\
 class Webcam:
     """The machine with the simulated webcam."""
 
-    def __init__(self, machine: Machine, place: Path) -> None:
+    def __init__(self, machine: Machine, directory: Path) -> None:
         self.machine = machine
-        self.place = place
+        self.place = directory
         machine.write("/etc/systemd/system/fwupd.service.d/tests.conf", SERVICE)
         machine.run("systemctl", "daemon-reload")
 

@@ -55,12 +55,12 @@ def place(shared: Path, request: pytest.FixtureRequest) -> Path:
     return path
 
 
-def release(machine: Machine, place: Path, version: str, program: str = WORKS) -> Target:
+def release(machine: Machine, directory: Path, version: str, program: str = WORKS) -> Target:
     """Makes an image that runs a shell script, with a configuration."""
-    content = place / f"image-{version}"
+    content = directory / f"image-{version}"
     command = json.dumps(["/bin/sh", "-c", program])
     machine.run("sh", "-c", MAKE_IMAGE, content, version, command)
-    config = write_config(place / f"{version}.json", version=version)
+    config = write_config(directory / f"{version}.json", version=version)
     return Target(version, content.with_name(f"{content.name}.tar"), config)
 
 
@@ -77,11 +77,11 @@ def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater
         "OPTIONS": f"{OPTIONS} --volume={place}:/data",
         "DIRECTORY": str(place),
     }
-    made = Updater(shared / "updaters" / "podman", place, settings, machine)
-    assert made.inspect() == {}
-    made.do("stage", "apply", "commit", target=old)
-    wait_until(lambda: is_running(made, "1.0"), "the old version runs")
-    return made
+    updater = Updater(shared / "updaters" / "podman", place, settings, machine)
+    assert updater.inspect() == {}
+    updater.do("stage", "apply", "commit", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs")
+    return updater
 
 
 def is_running(updater: Updater, version: str) -> bool:
@@ -89,9 +89,9 @@ def is_running(updater: Updater, version: str) -> bool:
     return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
 
 
-def image_of(machine: Machine, place: Path) -> str:
+def image_of(machine: Machine, directory: Path) -> str:
     """The id of the image that the container runs."""
-    return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", place.name).strip()
+    return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", directory.name).strip()
 
 
 def test_update_and_rollback(updater: Updater, machine: Machine, place: Path, old: Target) -> None:
@@ -197,23 +197,23 @@ def test_recovers_from_a_kill_while_stopping_the_old_container(
 def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
-    refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
-    assert refusal == (REFUSED, "no artifact is available for this version, and pulling is not allowed\n")
+    rejection = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
+    assert rejection == (REFUSED, "no artifact is available for this version, and pulling is not allowed\n")
     assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
     assert updater.inspect()["health"] == "ok"
 
 
-def pack_image(machine: Machine, place: Path, version: str, types: Sequence[str]) -> Target:
+def pack_image(machine: Machine, directory: Path, version: str, types: Sequence[str]) -> Target:
     """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
     blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
     layers = shell_layer(machine), layer({"version": version.encode()})
     command = ["/bin/sh", "-c", WORKS]
     digest = blobs.index(blobs.manifest(architecture, *layers, command=command, types=types))
     for name, data in blobs.items():
-        (place / payload_file_name(name)).write_bytes(data)
-    image, archive = blobs.image(digest, architecture), place / f"{version}.tar"
-    pack(AgentFiles(place), digest, image.manifest.digest, image.id, archive)
-    config = write_config(place / f"{version}.json", version=version)
+        (directory / payload_file_name(name)).write_bytes(data)
+    image, archive = blobs.image(digest, architecture), directory / f"{version}.tar"
+    pack(AgentFiles(directory), digest, image.manifest.digest, image.id, archive)
+    config = write_config(directory / f"{version}.json", version=version)
     return Target(version, archive, config, image.id)
 
 

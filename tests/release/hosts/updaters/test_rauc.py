@@ -136,13 +136,13 @@ def device(shared: Path) -> Iterator[Device]:
 def updater(device: Device, shared: Path) -> Updater:
     """The updater of a device that runs version 1.0."""
     asked = device.place / "restart"
-    made = Updater(shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine)
+    updater = Updater(shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine)
     old = device.bundle("1.0")
-    made.do("stage", target=old)
-    assert made.call("apply", old)[0] == NOT_NOW
+    updater.do("stage", target=old)
+    assert updater.call("apply", old)[0] == NOT_NOW
     device.restart()
-    made.do("apply", "commit", target=old)
-    return made
+    updater.do("apply", "commit", target=old)
+    return updater
 
 
 def expected_inspection(device: Device, version: str) -> dict[str, str]:

@@ -40,17 +40,17 @@ def place(shared: Path, request: pytest.FixtureRequest) -> Path:
     return path
 
 
-def release(place: Path, version: str, program: str) -> Target:
+def release(directory: Path, version: str, program: str) -> Target:
     """A version with its unit."""
-    content = place / f"content-{version}"
+    content = directory / f"content-{version}"
     content.mkdir()
     content.joinpath("version").write_text(version)
-    unit = UNIT.format(program=program) + f"[Service]\nWorkingDirectory={place}\n"
-    content.joinpath(f"{place.name}.service").write_text(unit)
-    archive = place / f"{version}.tar"
+    unit = UNIT.format(program=program) + f"[Service]\nWorkingDirectory={directory}\n"
+    content.joinpath(f"{directory.name}.service").write_text(unit)
+    archive = directory / f"{version}.tar"
     with tarfile.open(archive, "w") as tar:
         tar.add(content, ".")
-    return Target(version, archive, write_config(place / f"{version}.json", version=version))
+    return Target(version, archive, write_config(directory / f"{version}.json", version=version))
 
 
 @pytest.fixture
@@ -61,10 +61,10 @@ def old(place: Path) -> Target:
 @pytest.fixture
 def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
     settings = {"DIRECTORY": str(place), "UNIT": f"{place.name}.service"}
-    made = Updater(shared / "updaters" / "systemd", place, settings, machine)
-    made.do("stage", "apply", "commit", target=old)
-    wait_until(lambda: is_running(made, "1.0"), "the old version runs")
-    return made
+    updater = Updater(shared / "updaters" / "systemd", place, settings, machine)
+    updater.do("stage", "apply", "commit", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs")
+    return updater
 
 
 def is_running(updater: Updater, version: str) -> bool:

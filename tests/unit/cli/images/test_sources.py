@@ -35,7 +35,7 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
     for name in blobs:
         tmp_path.joinpath("blobs", name.replace(":", "/")).write_bytes(blobs[name])
     reader = ImageReader(Layout(f"oci:{tmp_path}:1"))
-    assert [each.architecture for each in reader.images(())] == ["amd64", "arm64"]
+    assert [image.architecture for image in reader.images(())] == ["amd64", "arm64"]
     assert len(collect_evidence(reader, digest, print).signatures) == 1
     with pytest.raises(BadInput, match=r"available images: 1, 2$"):
         ImageReader(Layout(f"oci:{tmp_path}"))

@@ -21,8 +21,8 @@ from tests.support.fakes.memory_controller import MemoryController, child_contro
 class TlsCallContext:
     """What a gRPC context says of a TLS connection."""
 
-    def __init__(self, shown: Credentials | None) -> None:
-        self._shown = shown
+    def __init__(self, presented: Credentials | None) -> None:
+        self._shown = presented
 
     def auth_context(self) -> dict[str, list[bytes]]:
         found = {"transport_security_type": [b"ssl"]}
@@ -61,10 +61,10 @@ class Region:
         if writer.last_applied is not None:
             self.authenticator.on_commit(writer.last_applied)
 
-    def refusal(self, shown: Credentials | None) -> str:
-        with pytest.raises(ClientRejected) as refused:
-            self.authenticator.authenticate(TlsCallContext(shown))
-        return refused.value.reason
+    def refusal(self, presented: Credentials | None) -> str:
+        with pytest.raises(ClientRejected) as exc_info:
+            self.authenticator.authenticate(TlsCallContext(presented))
+        return exc_info.value.reason
 
 
 def issue_leaf(

@@ -169,16 +169,16 @@ def test_configured_admin_can_call_all_methods_except_node_access(federation: Fe
 def test_denial_reports_role_scope_and_remedy(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
-    with pytest.raises(AccessDenied) as caught:
+    with pytest.raises(AccessDenied) as exc_info:
         federation.authorizer.authorize(method, request_of(method, ZONE), alice())
-    assert caught.value.metadata == {
+    assert exc_info.value.metadata == {
         "principal": "user:alice",
         "method": "souverix.v1.PolicyService/CreatePolicy",
         "role": "domain-admin",
         "domain": ZONE,
     }
-    assert "viewer in region-a" in str(caught.value)
-    assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(caught.value)
+    assert "viewer in region-a" in str(exc_info.value)
+    assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(exc_info.value)
 
 
 def test_deleted_binding_grants_no_access(federation: Federation) -> None:

@@ -56,7 +56,7 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
 
     def state(*authorities: Mapping[str, IssuingCa]) -> None:
         for domain in old:
-            stated = [each[domain].certificate for each in authorities]
+            stated = [authority[domain].certificate for authority in authorities]
             region.state_authority(domain, *stated, by=region.root)
         region.controller.receive_from(region.root)
         region.authenticator.recheck()
@@ -117,12 +117,12 @@ def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
 
 
 def test_validity_is_checked_against_the_injected_clock(region: Region) -> None:
-    shown = issue_leaf(region, "region-a", lifetime=timedelta(hours=1))
-    assert region.authenticator.authenticate(TlsCallContext(shown))
+    presented = issue_leaf(region, "region-a", lifetime=timedelta(hours=1))
+    assert region.authenticator.authenticate(TlsCallContext(presented))
     region.now += timedelta(hours=2)
-    assert region.refusal(shown) == "CERTIFICATE_EXPIRED"
+    assert region.refusal(presented) == "CERTIFICATE_EXPIRED"
     region.now -= timedelta(days=30)
-    assert region.refusal(shown) == "CERTIFICATE_NOT_YET_VALID"
+    assert region.refusal(presented) == "CERTIFICATE_NOT_YET_VALID"
 
 
 def test_client_without_certificate_is_rejected(region: Region) -> None:
@@ -132,10 +132,10 @@ def test_client_without_certificate_is_rejected(region: Region) -> None:
 async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Region) -> None:
     client = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     region.now = client.not_after - timedelta(seconds=0.05)
-    with pytest.raises(ClientRejected) as refused:
+    with pytest.raises(ClientRejected) as exc_info:
         async with region.authenticator.track(client):
             await asyncio.Event().wait()
-    assert refused.value.reason == "CERTIFICATE_EXPIRED"
+    assert exc_info.value.reason == "CERTIFICATE_EXPIRED"
 
 
 async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -> None:
@@ -143,11 +143,11 @@ async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     zone = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
     own = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
-    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as exc_info:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
             region.state_authority("edge-zone-a1")
             await asyncio.Event().wait()
-    assert refused.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert exc_info.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 async def test_running_rpc_is_aborted_when_an_additional_check_fails(region: Region) -> None:
@@ -185,22 +185,22 @@ def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(region:
 
 def test_claimed_name_must_match_the_certificate(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
-    shown = issue_leaf(region, "region-a", Kind.RELAY, "r1")
-    with identity_scope(region.authenticator.authenticate(TlsCallContext(shown))):
+    presented = issue_leaf(region, "region-a", Kind.RELAY, "r1")
+    with identity_scope(region.authenticator.authenticate(TlsCallContext(presented))):
         check_client(Kind.RELAY, "r1", "region-a")
         for claim in ((Kind.RELAY, "r2", "region-a"), (Kind.NODE, "r1", "region-a"), (Kind.RELAY, "r1", "region-b")):
-            with pytest.raises(ClientRejected) as refused:
+            with pytest.raises(ClientRejected) as exc_info:
                 check_client(*claim)
-            assert refused.value.reason == "IDENTITY_MISMATCH"
+            assert exc_info.value.reason == "IDENTITY_MISMATCH"
 
 
 # Certificates that are sent rather than shown to TLS.
 
 
-def rejection_reason(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
-    with pytest.raises(ClientRejected) as refused:
-        region.authenticator.authenticate_der(to_der(shown.leaf), within)
-    return refused.value.reason
+def rejection_reason(region: Region, presented: Credentials, within: timedelta = timedelta(0)) -> str:
+    with pytest.raises(ClientRejected) as exc_info:
+        region.authenticator.authenticate_der(to_der(presented.leaf), within)
+    return exc_info.value.reason
 
 
 def test_renewals_do_not_accumulate_in_the_cache(region: Region) -> None:

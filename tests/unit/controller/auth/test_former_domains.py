@@ -25,7 +25,7 @@ SUCCESSOR = GLOBAL.issue_ca(ZONE.key.public_key(), "zone-b", NOW)
 
 
 def fact(domain: str, in_use: x509.Certificate, *former: x509.Certificate) -> CertificateAuthority:
-    withdrawn = [{"certificate": to_der(each)} for each in former]
+    withdrawn = [{"certificate": to_der(certificate)} for certificate in former]
     return CertificateAuthority(domain=domain, certificates=[to_der(in_use)], withdrawn=withdrawn)
 
 
@@ -48,14 +48,14 @@ def test_only_machine_certificates_from_the_moved_ca_are_accepted() -> None:
     assert former.find_issuer(leaf(ZONE)) == ZONE.certificate
     assert former.find_issuer(leaf(ZONE, Kind.USER)) is None
     assert former.find_issuer(leaf(REPLACED)) is None
-    assert [each.certificate for each in former.withdrawn_cas("zone")] == [REPLACED.certificate]
+    assert [withdrawn_ca.certificate for withdrawn_ca in former.withdrawn_cas("zone")] == [REPLACED.certificate]
 
 
 def test_rotation_after_a_move_also_withdraws_the_former_ca() -> None:
     other = create_child_ca(GLOBAL, "zone-b", NOW).certificate
     former = former_domains(fact("zone-b", other, SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) is None
-    assert ZONE.certificate in [each.certificate for each in former.withdrawn_cas("zone")]
+    assert ZONE.certificate in [withdrawn_ca.certificate for withdrawn_ca in former.withdrawn_cas("zone")]
 
 
 def test_machine_identities_include_the_identity_before_the_move() -> None:

@@ -52,13 +52,13 @@ class Listener:
         self.keys = self.provider.write(directory / "jwks.json")
         self.people = OidcAuthenticator(ReloadedTokenKeys(self.keys), RULES, "region-a", lambda: self.now)
 
-    def token(self, name: str = "alice", **said: Any) -> str:
-        return self.provider.token(name, at=self.now, **said)
+    def token(self, name: str = "alice", **claims: Any) -> str:
+        return self.provider.token(name, at=self.now, **claims)
 
     def refusal(self, *metadata: tuple[str, str | bytes]) -> str:
-        with pytest.raises(ClientRejected) as refused:
+        with pytest.raises(ClientRejected) as exc_info:
             self.people.authenticate(Call(*metadata))
-        return refused.value.reason
+        return exc_info.value.reason
 
 
 def authorization_header(token: str, scheme: str = "Bearer") -> tuple[str, str]:
@@ -103,18 +103,18 @@ def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
     with identity_scope(listener.people.authenticate(Call(authorization_header(listener.token("n1"))))):
         for ask in (get_current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
-            with pytest.raises(ClientRejected) as refused:
+            with pytest.raises(ClientRejected) as exc_info:
                 ask()
-            assert refused.value.reason == "CERTIFICATE_MISSING"
+            assert exc_info.value.reason == "CERTIFICATE_MISSING"
 
 
 async def test_running_rpc_is_aborted_when_its_token_expires(listener: Listener) -> None:
     bearer = listener.people.authenticate(Call(authorization_header(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
-    with pytest.raises(ClientRejected) as refused:
+    with pytest.raises(ClientRejected) as exc_info:
         async with listener.people.track(bearer):
             await asyncio.Event().wait()
-    assert refused.value.reason == "TOKEN_EXPIRED"
+    assert exc_info.value.reason == "TOKEN_EXPIRED"
 
 
 async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
@@ -130,12 +130,12 @@ async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
         while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
     new = listener.people.authenticate(Call(authorization_header(listener.token(key_id="k2"))))
-    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as exc_info:  # noqa: PT012 what happens meanwhile ends it
         async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
             listener.provider.write(listener.keys)
             await asyncio.Event().wait()
-    assert refused.value.reason == "TOKEN_KEY_UNKNOWN"
+    assert exc_info.value.reason == "TOKEN_KEY_UNKNOWN"
     async with listener.people.track(new):
         await Clock.running().advance(seconds=1)
     following.cancel()

@@ -74,8 +74,8 @@ class RevocationHarness:
         self.revocations.on_commit(applied)
         self.region.authenticator.on_commit(applied)
 
-    def call(self, shown: Credentials) -> Any:
-        return self.region.authenticator.authenticate(TlsCallContext(shown))
+    def call(self, presented: Credentials) -> Any:
+        return self.region.authenticator.authenticate(TlsCallContext(presented))
 
     def node(self, name: str = "n1", at: datetime | None = None) -> Credentials:
         return issue_leaf(self.region, ZONE, Kind.NODE, name, at=at)
@@ -104,10 +104,10 @@ def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(harnes
 
 
 def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(harness: RevocationHarness) -> None:
-    shown = issue_leaf(harness.region, "region-a")
-    harness.revoke(ZONE, by=harness.zone, fingerprint=fingerprint(shown.leaf))
+    presented = issue_leaf(harness.region, "region-a")
+    harness.revoke(ZONE, by=harness.zone, fingerprint=fingerprint(presented.leaf))
     harness.revoke(ZONE, identity=identity("user:alice", harness.region.now + timedelta(minutes=1)))
-    assert harness.call(shown).identity.name == "alice"
+    assert harness.call(presented).identity.name == "alice"
 
 
 def test_identity_revocation_affects_only_earlier_certificates(harness: RevocationHarness) -> None:
@@ -133,20 +133,20 @@ def test_revoking_a_ca_revokes_all_certificates_under_it(harness: RevocationHarn
 def test_rejection_reports_revocation_time_author_and_reason(harness: RevocationHarness) -> None:
     shown = harness.node()
     harness.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
-    with pytest.raises(ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost") as refused:
+    with pytest.raises(ClientRejected, match=r"node:n1 .* was revoked at .* by user:admin: lost") as exc_info:
         harness.call(shown)
-    assert refused.value.client is not None
-    assert refused.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
+    assert exc_info.value.client is not None
+    assert exc_info.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
 
 
 async def test_running_rpc_is_aborted_when_its_certificate_is_revoked(harness: RevocationHarness) -> None:
     mine, other = harness.call(harness.node()), harness.call(harness.node("n2"))
     authenticator = harness.region.authenticator
-    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
+    with pytest.raises(ClientRejected) as exc_info:  # noqa: PT012 what happens meanwhile ends it
         async with asyncio.timeout(60), authenticator.track(other), authenticator.track(mine):
             harness.revoke(ZONE, fingerprint=mine.fingerprint)
             await asyncio.Event().wait()
-    assert refused.value.reason == "CERTIFICATE_REVOKED"
+    assert exc_info.value.reason == "CERTIFICATE_REVOKED"
     assert not list(harness.revoked_callers.recent()), "it was ended, and has not called again"
 
 
@@ -173,9 +173,9 @@ def test_indirectly_presented_certificate_is_also_checked(harness: RevocationHar
     authenticator, shown = harness.region.authenticator, harness.node()
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
     assert authenticator.authenticate_pem(b"words before it\n" + pem).identity.name == "n1"
-    for refused in (b"", b"none", shown.chain_pem):
+    for rejection in (b"", b"none", shown.chain_pem):
         with pytest.raises(ClientRejected):
-            authenticator.authenticate_pem(refused)
+            authenticator.authenticate_pem(rejection)
     harness.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(ClientRejected) as found:
         authenticator.authenticate_pem(pem)
@@ -201,9 +201,9 @@ def test_revocation_extends_to_renewals_of_the_certificate(harness: RevocationHa
     assert harness.call(other)
     with pytest.raises(
         ClientRejected, match=r"was renewed from a certificate that was revoked at .* by user:admin: lost"
-    ) as refused:
+    ) as exc_info:
         harness.call(third)
-    assert refused.value.metadata["revocation"].endswith(fingerprint(second.leaf))
+    assert exc_info.value.metadata["revocation"].endswith(fingerprint(second.leaf))
     with pytest.raises(ClientRejected, match=r"zone-a1 was revoked at .*"):
         harness.call(second)
 
@@ -217,17 +217,17 @@ def reencode(issued: Credentials) -> Credentials:
 def test_reencoding_a_certificate_does_not_evade_its_revocation(harness: RevocationHarness, seen: int) -> None:
     issued = harness.node()
     encodings = [issued, reencode(issued)]
-    successors = [renew_credentials(harness, each) for each in encodings]
+    successors = [renew_credentials(harness, encoding) for encoding in encodings]
     harness.revoke(ZONE, fingerprint=harness.call(encodings[seen]).fingerprint)
-    for each in (*encodings, *successors):
-        assert harness.region.refusal(each) == "CERTIFICATE_REVOKED"
+    for candidate in (*encodings, *successors):
+        assert harness.region.refusal(candidate) == "CERTIFICATE_REVOKED"
 
 
 def test_third_party_certificate_can_be_revoked_by_its_plain_hash(harness: RevocationHarness) -> None:
     issued = reencode(harness.node())
     harness.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
-    for each in (issued, renew_credentials(harness, issued)):
-        assert harness.region.refusal(each) == "CERTIFICATE_REVOKED"
+    for candidate in (issued, renew_credentials(harness, issued)):
+        assert harness.region.refusal(candidate) == "CERTIFICATE_REVOKED"
 
 
 def test_renewal_does_not_evade_identity_revocation(harness: RevocationHarness) -> None:
@@ -260,10 +260,10 @@ async def calls(harness: RevocationHarness, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(sliced_scan, "SLICE_SIZE", SLICE_SIZE)
 
     async def call(name: str) -> str:
-        with pytest.raises(ClientRejected) as refused:
+        with pytest.raises(ClientRejected) as exc_info:
             async with harness.region.authenticator.track(harness.call(harness.node(name))):
                 await asyncio.Event().wait()
-        return refused.value.reason
+        return exc_info.value.reason
 
     tasks = [asyncio.create_task(call(f"n{number}")) for number in range(SLICES * SLICE_SIZE)]
     await asyncio.sleep(0)

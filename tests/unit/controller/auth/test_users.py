@@ -39,18 +39,18 @@ class Region:
     def __init__(self, tree: CertificateTree) -> None:
         self.tree = tree
         self.now = tree.made_at
-        held = ReloadedCredentials(tree.controller("region-a"))
+        credentials = ReloadedCredentials(tree.controller("region-a"))
         state = child_controller(root_controller(), "region-a-control", "region-a").state
-        self.certificates = CertificateAuthenticator(held, state, lambda: self.now)
+        self.certificates = CertificateAuthenticator(credentials, state, lambda: self.now)
         self.people = UserAuthenticator(self.certificates, None, "region-a", lambda: self.now)
 
     def leaf(self, domain: str = "region-a", kind: Kind = Kind.USER) -> Credentials:
         return self.tree.leaf(domain, kind, "alice").read()
 
     def refusal(self, token: str) -> str:
-        with pytest.raises(ClientRejected) as refused:
+        with pytest.raises(ClientRejected) as exc_info:
             self.people.authenticate(Call(token))
-        return refused.value.reason
+        return exc_info.value.reason
 
 
 @pytest.fixture

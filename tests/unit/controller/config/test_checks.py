@@ -19,7 +19,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, load_config_text
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "expected_text"),
     [
         ('id = "edge-a1-control"', 'id = "Edge A1"', "controller.id is 'Edge A1', but must be an ID"),
         ('kind = "sqlite"', 'kind = "oracle"', "log.kind is 'oracle', but must be one of etcd, sqlite"),
@@ -45,12 +45,12 @@ from tests.unit.controller.written_config import ROOT, ZONE, load_config_text
         ("localhost:7401", "region-a.example:7401", "is not a loopback address"),
     ],
 )
-def test_invalid_value_is_rejected_with_its_path(tmp_path: Path, old: str, new: str, says: str) -> None:
+def test_invalid_value_is_rejected_with_its_path(tmp_path: Path, old: str, new: str, expected_text: str) -> None:
     assert ZONE.count(old) == 1
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         load_config_text(tmp_path, ZONE.replace(old, new))
-    assert says in str(refused.value)
-    assert "controller.toml" in str(refused.value)
+    assert expected_text in str(exc_info.value)
+    assert "controller.toml" in str(exc_info.value)
 
 
 def test_a_child_cannot_have_two_downstream_sections(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_rbac_is_enabled_by_default_with_tls(mode: str, tls: TlsSection | None, 
 
 
 @pytest.mark.parametrize(
-    ("authority", "says"),
+    ("authority", "expected_text"),
     [
         ('directory = "ca"', "requires a [tls] section"),
         ('directory = "ca"\nrecovery_days = 0.0', "ca.recovery_days is 0.0, but must be greater than 0"),
@@ -104,11 +104,11 @@ def test_rbac_is_enabled_by_default_with_tls(mode: str, tls: TlsSection | None, 
         ),
     ],
 )
-def test_ca_section_requires_valid_settings_and_tls(tmp_path: Path, authority: str, says: str) -> None:
-    tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
-    with pytest.raises(ConfigError, match=r"\bca\b|tls") as refused:
+def test_ca_section_requires_valid_settings_and_tls(tmp_path: Path, authority: str, expected_text: str) -> None:
+    tls = "" if "[tls]" in expected_text else '[tls]\ndirectory = "tls"\n'
+    with pytest.raises(ConfigError, match=r"\bca\b|tls") as exc_info:
         load_config_text(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
-    assert says in str(refused.value)
+    assert expected_text in str(exc_info.value)
 
 
 def test_enrollment_listener_requires_a_ca(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "expected_text"),
     [
         ('user_address = "127.0.0.1:7443"', "", "requires listen.user_address"),
         ('[tls]\ndirectory = "tls"\n', "", "listen.user_address requires a [tls] section"),
@@ -164,7 +164,9 @@ def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None
         ("jwks =", "algorithms = []\njwks =", "unknown setting access.oidc.algorithms;"),
     ],
 )
-def test_incomplete_token_authentication_settings_are_rejected(tmp_path: Path, old: str, new: str, says: str) -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_incomplete_token_authentication_settings_are_rejected(
+    tmp_path: Path, old: str, new: str, expected_text: str
+) -> None:
+    with pytest.raises(ConfigError) as exc_info:
         load_config_text(tmp_path, with_people(old, new))
-    assert says in str(refused.value)
+    assert expected_text in str(exc_info.value)

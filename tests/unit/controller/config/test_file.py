@@ -41,7 +41,7 @@ def test_example_of_each_authority_level_is_read() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "says"),
+    ("old", "new", "expected_text"),
     [
         ('domain = "edge-a1"', "", "controller.domain is required"),
         ('replica = "r2"', "replicas = 2", "unknown setting controller.replicas; valid settings: id, domain"),
@@ -54,12 +54,14 @@ def test_example_of_each_authority_level_is_read() -> None:
         ('addresses = ["127.0.0.1:7400", "localhost:7401"]', 'addresses = "x:1"', "is 'x:1', but must be a list"),
     ],
 )
-def test_invalid_configuration_is_rejected_with_its_location(tmp_path: Path, old: str, new: str, says: str) -> None:
+def test_invalid_configuration_is_rejected_with_its_location(
+    tmp_path: Path, old: str, new: str, expected_text: str
+) -> None:
     assert ZONE.count(old) == 1
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         load_config_text(tmp_path, ZONE.replace(old, new))
-    assert says in str(refused.value)
-    assert "controller.toml" in str(refused.value)
+    assert expected_text in str(exc_info.value)
+    assert "controller.toml" in str(exc_info.value)
 
 
 def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ enrollment = "automatic"
 
 
 @pytest.mark.parametrize(
-    ("lines", "says"),
+    ("lines", "expected_text"),
     [
         ('enrollment = "maybe"', "lifecycle.enrollment is 'maybe', but must be one of automatic, by-operator"),
         ("recover_after_s = -1", "lifecycle.recover_after_s is -1.0, but must be"),
@@ -41,7 +41,7 @@ enrollment = "automatic"
         ),
     ],
 )
-def test_invalid_lifecycle_section_is_rejected(tmp_path: Path, lines: str, says: str) -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_lifecycle_section_is_rejected(tmp_path: Path, lines: str, expected_text: str) -> None:
+    with pytest.raises(ConfigError) as exc_info:
         load_config_text(tmp_path, ZONE + "\n[lifecycle]\n" + lines)
-    assert says in str(refused.value)
+    assert expected_text in str(exc_info.value)

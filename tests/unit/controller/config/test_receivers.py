@@ -14,13 +14,13 @@ HOOK = '[[webhooks]]\nname = "oncall"\nurl = "https://alerts.example.org/hook"\n
 
 def test_receivers_are_read(tmp_path: Path) -> None:
     config = load_config_text(tmp_path, f'{ROOT}{HOOK}[audit_receiver]\naddress = "siem.example.org:6514"\n')
-    assert [each.name for each in config.webhooks] == ["oncall"]
+    assert [webhook.name for webhook in config.webhooks] == ["oncall"]
     assert config.audit_receiver is not None
     assert config.audit_receiver.tls
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "expected_text"),
     [
         (HOOK + HOOK, "webhooks[1].name 'oncall' is already used by"),
         (HOOK.replace("https", "http"), "but must be a URL"),
@@ -28,7 +28,7 @@ def test_receivers_are_read(tmp_path: Path) -> None:
         ('[audit_receiver]\naddress = "siem.example.org:514"\ntls = false', "tls must be true unless"),
     ],
 )
-def test_plaintext_remote_and_duplicate_receivers_are_rejected(tmp_path: Path, more: str, says: str) -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_plaintext_remote_and_duplicate_receivers_are_rejected(tmp_path: Path, more: str, expected_text: str) -> None:
+    with pytest.raises(ConfigError) as exc_info:
         load_config_text(tmp_path, ROOT + more)
-    assert says in str(refused.value)
+    assert expected_text in str(exc_info.value)

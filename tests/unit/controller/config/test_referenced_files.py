@@ -47,14 +47,14 @@ secret_file = "hook-secret"
 def test_every_file_setting_is_covered(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(CONFIG)
-    named = {each.setting: each for each in list_referenced_files(load_config(path))}
+    named = {file.setting: file for file in list_referenced_files(load_config(path))}
     declared = re.findall(
         r"#: (?:PEM file|PEM CA bundle|JWKS file|File )[^\n]*\n(?:    #:[^\n]*\n)*    (\w+):",
         "".join(path.read_text() for path in Path(sections.__file__).parent.glob("*.py")),
     )
     assert len(declared) >= 15
     assert set(declared) <= {setting.rpartition(".")[2] for setting in named}
-    assert {setting for setting, each in named.items() if each.is_secret} == {
+    assert {setting for setting, file in named.items() if file.is_secret} == {
         "trust.signing_key", "trust.bundle_key", "log.access.key",
         "log.access.password_file", "tls.key", "ca.key", "ca.passphrase_file",
         "audit_receiver.identity", "webhooks.alerts.secret_file", "keys.shared", "keys.identity",
@@ -64,7 +64,7 @@ def test_every_file_setting_is_covered(tmp_path: Path) -> None:
 def test_certificate_stored_with_its_key_is_secret(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(re.sub("tls = .*", 'tls = { directory = "tls" }', CONFIG))
-    named = {each.setting: each for each in list_referenced_files(load_config(path))}
+    named = {file.setting: file for file in list_referenced_files(load_config(path))}
     assert named["tls.certificate"].is_secret
     assert named["tls.certificate"].path == Path("tls/identity.pem")
     assert "tls.key" not in named

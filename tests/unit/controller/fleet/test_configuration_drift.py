@@ -140,18 +140,18 @@ def test_nearer_rule_wins_unless_an_upstream_rule_is_enforced() -> None:
     assert held.severities == {"a": LOW, "b": LOW}
 
 
-def shuffled(value: Any, chance: random.Random) -> Any:
+def shuffled(value: Any, rng: random.Random) -> Any:
     """The value with its keys in another order, and absent fields spelled in other ways."""
     if isinstance(value, dict):
-        items = [(key, shuffled(each, chance)) for key, each in value.items() if each is not None]
-        chance.shuffle(items)
+        items = [(key, shuffled(item, rng)) for key, item in value.items() if item is not None]
+        rng.shuffle(items)
         return dict(items)
     if isinstance(value, list):
-        return [shuffled(each, chance) for each in value]
+        return [shuffled(item, rng) for item in value]
     if isinstance(value, int) and not isinstance(value, bool):
-        return chance.choice([value, float(value), str(value)])
+        return rng.choice([value, float(value), str(value)])
     if isinstance(value, bool):
-        return chance.choice([value, str(value).lower()])
+        return rng.choice([value, str(value).lower()])
     return value
 
 

@@ -41,7 +41,7 @@ def model(value: Any, patch: Any) -> Any:
     if not isinstance(patch, dict):
         return patch
     old = value if isinstance(value, dict) else {}
-    kept = {key: each for key, each in old.items() if key not in patch}
+    kept = {key: item for key, item in old.items() if key not in patch}
     return kept | {key: model(old.get(key), e) for key, e in patch.items() if e is not None}
 
 
@@ -75,13 +75,13 @@ def test_changes_list_exactly_the_differing_values(document: Document, patch: Do
     changed = [*changed_paths(old, new), *changed_paths(new, old)]
     assert all(get_value(old, keys) != get_value(new, keys) for keys in changed)
     for keys in (*leaf_paths(old), *leaf_paths(new)):
-        is_named = any(is_within(keys, each) or is_within(each, keys) for each in changed)
+        is_named = any(is_within(keys, changed_keys) or is_within(changed_keys, keys) for changed_keys in changed)
         assert is_named == (get_value(old, keys) != get_value(new, keys))
 
 
 @given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
 def test_each_value_comes_from_its_deciding_step(declared: list[tuple[Document, bool]]) -> None:
-    steps = [Contribution("", node_pb2.DesiredState(), struct(each), merges) for each, merges in declared]
+    steps = [Contribution("", node_pb2.DesiredState(), struct(document), merges) for document, merges in declared]
     result: Document = {}
     for document, merges in declared:
         result = model(result, document) if merges else document

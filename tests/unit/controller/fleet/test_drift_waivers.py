@@ -19,9 +19,9 @@ DAY_MS = 86_400_000
 
 
 def waiver(field: str, expire_ms: int = NOW_MS + DAY_MS, any_value: bool = True) -> drift_pb2.DriftWaiver:
-    made = drift_pb2.DriftWaiver(field=field, reason="r", any_value=any_value)
-    made.expire_time.FromMilliseconds(expire_ms)
-    return made
+    waiver = drift_pb2.DriftWaiver(field=field, reason="r", any_value=any_value)
+    waiver.expire_time.FromMilliseconds(expire_ms)
+    return waiver
 
 
 def drift_waivers(*waivers: drift_pb2.DriftWaiver) -> facts_pb2.DriftWaivers:
@@ -55,9 +55,9 @@ def test_drift_fields_can_be_waived(field: str) -> None:
     ],
 )
 def test_invalid_waiver_is_rejected(field: str, reason: str, expire_ms: int | None, named: str) -> None:
-    with pytest.raises(InvalidWrite) as refused:
+    with pytest.raises(InvalidWrite) as exc_info:
         check_waiver(field, reason, expire_ms, NOW_MS)
-    assert refused.value.metadata["field"] == named
+    assert exc_info.value.metadata["field"] == named
 
 
 def test_object_waiver_covers_nested_fields_but_not_siblings() -> None:

@@ -51,12 +51,12 @@ async def receive_challenge(agent: ScriptedAgent) -> bytes:
 def signed_statement(
     nonce: bytes, node: str, source: str, run: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
 ) -> nodelink_pb2.AttestationStatement:
-    said = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
-    said.time.FromDatetime(utc_now())
-    register = said.registers.add(name="program", value=extend_register([digest]))
+    statement = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
+    statement.time.FromDatetime(utc_now())
+    register = statement.registers.add(name="program", value=extend_register([digest]))
     register.events.add(name="main.py", digest=digest)
-    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
-    return said
+    statement.signature = key.sign(statement_message(statement, Attester(CONTROLLER, node, source, run)))
+    return statement
 
 
 def agent_statement(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:

@@ -27,6 +27,6 @@ def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1
     return relay_pb2.Deposit(node=node, source=source, batch=batch)
 
 
-async def send_buffered_reports(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
-    await relay.say(deposit=said)
+async def send_buffered_reports(relay: ScriptedRelay, buffered: relay_pb2.Deposit) -> Any:
+    await relay.say(deposit=buffered)
     return await relay.hear_kind("deposit")

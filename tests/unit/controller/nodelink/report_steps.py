@@ -18,5 +18,7 @@ def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inven
 def reports_written(controller: Controller) -> int:
     """Events of n1's reports in the log's streams of state and telemetry."""
     return sum(
-        held.received for stream, held in controller.replica.state.streams.items() if stream.lane.name == "TELEMETRY"
+        stream_state.received
+        for stream, stream_state in controller.replica.state.streams.items()
+        if stream.lane.name == "TELEMETRY"
     )

@@ -133,9 +133,9 @@ async def test_agent_with_a_short_timeout_is_answered_in_time() -> None:
     hasty = [hello(admission, f"n{number}", timeout_s=5) for number in range(100)]
     async with asyncio.timeout(5):
         refusals = await asyncio.gather(*hasty, return_exceptions=True)
-    busy = [each for each in refusals if isinstance(each, ConnectionRejected)]
-    assert [each.reason for each in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
-    retries_s = sorted(each.retry_after_s - MIN_RETRY_S for each in busy)
+    busy = [denial for denial in refusals if isinstance(denial, ConnectionRejected)]
+    assert [goodbye.reason for goodbye in busy] == [nodelink_pb2.LINK_END_BUSY] * 100
+    retries_s = sorted(goodbye.retry_after_s - MIN_RETRY_S for goodbye in busy)
     assert 0 <= retries_s[0] < 10_000 / RECONNECTS_PER_S / 2 < retries_s[-1] <= 10_000 / RECONNECTS_PER_S
     assert not patient.done()
     holders[0].end.set()
@@ -159,7 +159,7 @@ async def test_hellos_beyond_the_limit_are_rejected(monkeypatch: pytest.MonkeyPa
     admission = admission_of()
     hellos = [hello(admission, f"n{number}") for number in range(3)]
     answers = await asyncio.gather(*hellos, return_exceptions=True)
-    assert [isinstance(each, ConnectionRejected) for each in answers] == [False, False, True]
+    assert [isinstance(answer, ConnectionRejected) for answer in answers] == [False, False, True]
 
 
 async def test_backlog_rate_limit_delays_only_nodes_with_a_backlog() -> None:

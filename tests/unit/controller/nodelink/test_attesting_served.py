@@ -67,7 +67,7 @@ async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(co
     assert entry.expire_time.seconds - entry.last_verified_time.seconds == 3 * 3600
     baseline = controller.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
     assert baseline.public_key == ATTESTER.public_key
-    assert [each.register for each in baseline.registers] == ["program"]
+    assert [register.register for register in baseline.registers] == ["program"]
 
 
 async def test_no_challenge_is_sent_without_requirements(controller: Controller) -> None:
@@ -135,24 +135,24 @@ async def test_invalid_statement_is_rejected_and_audited(controller: Controller,
     agent = ScriptedAgent(controller)
     await agent.greet()
     nonce = await receive_challenge(agent)
-    said = agent_statement(agent, nonce)
+    statement = agent_statement(agent, nonce)
     match wrong:
         case "signature":
-            said.signature = bytes(64)
+            statement.signature = bytes(64)
         case "run":
-            said = signed_statement(nonce, agent.node, agent.source, "another-run")
+            statement = signed_statement(nonce, agent.node, agent.source, "another-run")
         case "node":
-            said = signed_statement(nonce, "n2", agent.source, agent.run)
+            statement = signed_statement(nonce, "n2", agent.source, agent.run)
         case "nonce":
-            said = agent_statement(agent, b"\x07" * 32)
+            statement = agent_statement(agent, b"\x07" * 32)
         case "parts":
-            said.registers[0].events[0].digest = CHANGED
+            statement.registers[0].events[0].digest = CHANGED
         case "scheme":
-            said.scheme = "tpm2"
-    await agent.say(attestation=said)
+            statement.scheme = "tpm2"
+    await agent.say(attestation=statement)
     reasons = {"nonce": "UNSOLICITED", "parts": "PARTS_CONTRADICT", "scheme": "SCHEME_UNKNOWN"}
     await until(lambda: audited_denials(controller))
-    assert [each.reason for each in audited_denials(controller)] == [reasons.get(wrong, "BAD_SIGNATURE")]
+    assert [denial.reason for denial in audited_denials(controller)] == [reasons.get(wrong, "BAD_SIGNATURE")]
     assert attestation_state(controller) == 0
     if wrong == "nonce":
         # A statement that answers nothing uses up nothing.
@@ -164,11 +164,11 @@ async def test_replayed_statement_is_rejected(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     agent = ScriptedAgent(controller)
     await agent.greet()
-    said = agent_statement(agent, await receive_challenge(agent))
-    await agent.say(attestation=said)
-    await agent.say(attestation=said)
+    statement = agent_statement(agent, await receive_challenge(agent))
+    await agent.say(attestation=statement)
+    await agent.say(attestation=statement)
     await until(lambda: audited_denials(controller))
-    assert [each.reason for each in audited_denials(controller)] == ["REPLAYED"]
+    assert [denial.reason for denial in audited_denials(controller)] == ["REPLAYED"]
     assert attestation_state(controller) == VERIFIED
 
 
@@ -176,13 +176,13 @@ async def test_statement_for_an_earlier_link_is_rejected(controller: Controller)
     await set_attestation_policy(controller, "program")
     first = ScriptedAgent(controller)
     await first.greet()
-    said = agent_statement(first, await receive_challenge(first))
+    statement = agent_statement(first, await receive_challenge(first))
     second = ScriptedAgent(controller, run=first.run)
     await second.greet()
     await receive_challenge(second)
-    await second.say(attestation=said)
+    await second.say(attestation=statement)
     await until(lambda: audited_denials(controller))
-    assert [each.reason for each in audited_denials(controller)] == ["LATE"]
+    assert [denial.reason for denial in audited_denials(controller)] == ["LATE"]
     assert attestation_state(controller) == 0
 
 
@@ -200,21 +200,21 @@ async def test_flood_of_rejected_statements_is_audited_once(controller: Controll
 
 
 async def test_a_node_that_does_not_answer_is_unknown(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        await served.create_node("n1")
-        await set_attestation_policy(served, "program")
-        agent = ScriptedAgent(served)
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        await set_attestation_policy(controller, "program")
+        agent = ScriptedAgent(controller)
         await agent.greet()
         nonce = await receive_challenge(agent)
         # Without a heartbeat, the link would time out together with the challenge.
-        await served.clock.advance(seconds=CHALLENGE_TTL_S / 2)
+        await controller.clock.advance(seconds=CHALLENGE_TTL_S / 2)
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-        await until(lambda: attestation_state(served) == UNKNOWN)
-        assert get_attestation(served).reason == "NO_ANSWER"
-        await served.clock.advance(seconds=3)
+        await until(lambda: attestation_state(controller) == UNKNOWN)
+        assert get_attestation(controller).reason == "NO_ANSWER"
+        await controller.clock.advance(seconds=3)
         await agent.say(attestation=agent_statement(agent, nonce))
-        await until(lambda: audited_denials(served))
-        assert [each.reason for each in audited_denials(served)] == ["LATE"]
+        await until(lambda: audited_denials(controller))
+        assert [denial.reason for denial in audited_denials(controller)] == ["LATE"]
 
 
 async def test_a_locked_node_is_challenged_once_it_is_reconciled(controller: Controller) -> None:
@@ -271,41 +271,41 @@ async def test_temporary_clock_jump_does_not_expire_a_verification(
 
 
 async def test_measurements_accepted_by_digest_pass_verification(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        await served.create_node("n1")
-        await set_attestation_policy(served, "program")
-        agent = await connect_attested_agent(served)
-        await request_attestation(served)
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        await set_attestation_policy(controller, "program")
+        agent = await connect_attested_agent(controller)
+        await request_attestation(controller)
         await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
-        await until(lambda: attestation_state(served) == FAILED)
-        await served.stub.AcceptMeasurements(
+        await until(lambda: attestation_state(controller) == FAILED)
+        await controller.stub.AcceptMeasurements(
             attestation_pb2.AcceptMeasurementsRequest(
                 name="nodes/n1",
-                measurements_digest=get_attestation(served).measurements_digest,
+                measurements_digest=get_attestation(controller).measurements_digest,
                 reason="the new release",
             )
         )
         await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
-        await until(lambda: attestation_state(served) == VERIFIED)
+        await until(lambda: attestation_state(controller) == VERIFIED)
 
 
 async def test_real_agent_attests_and_a_missing_measured_file_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "policy.json"
     file.write_text("{}")
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as served:
-        await set_attestation_policy(served, "agent.program", "files", "packages")
-        async with running_agent(tmp_path / "agent", served.address, measured_files=(str(file),)):
-            await until(lambda: attestation_state(served, NODE) == VERIFIED)
-            named = {each.register for each in get_attestation(served, NODE).registers}
+    async with directory.served() as controller:
+        await set_attestation_policy(controller, "agent.program", "files", "packages")
+        async with running_agent(tmp_path / "agent", controller.address, measured_files=(str(file),)):
+            await until(lambda: attestation_state(controller, NODE) == VERIFIED)
+            named = {register.register for register in get_attestation(controller, NODE).registers}
             assert named >= {"agent.program", "boot.id", "configuration", "files", "packages"}
             file.write_text('{"changed": true}')
-            await request_attestation(served, NODE)
-            await until(lambda: attestation_state(served, NODE) == FAILED)
-            assert [each.name for each in get_attestation(served, NODE).findings[0].parts] == [str(file)]
+            await request_attestation(controller, NODE)
+            await until(lambda: attestation_state(controller, NODE) == FAILED)
+            assert [part.name for part in get_attestation(controller, NODE).findings[0].parts] == [str(file)]
             file.write_text("{}")
-            await request_attestation(served, NODE)
-            await until(lambda: attestation_state(served, NODE) == VERIFIED)
+            await request_attestation(controller, NODE)
+            await until(lambda: attestation_state(controller, NODE) == VERIFIED)
 
 
 async def test_packages_register_does_not_depend_on_the_running_kernel(
@@ -313,16 +313,16 @@ async def test_packages_register_does_not_depend_on_the_running_kernel(
 ) -> None:
     packages = Packages((DebianPackage("oak", "amd64", "1"),), running_kernel="6.1.0-17-amd64")
     monkeypatch.setattr(SyntheticHost, "packages", lambda _: packages)
-    async with ControllerDirectory(tmp_path / "controller", enrollment="open").served() as served:
-        await set_attestation_policy(served, "packages")
-        async with running_agent(tmp_path / "agent", served.address):
-            await until(lambda: attestation_state(served, NODE) == VERIFIED)
+    async with ControllerDirectory(tmp_path / "controller", enrollment="open").served() as controller:
+        await set_attestation_policy(controller, "packages")
+        async with running_agent(tmp_path / "agent", controller.address):
+            await until(lambda: attestation_state(controller, NODE) == VERIFIED)
             rebooted = replace(packages, running_kernel="6.1.0-18-amd64")
 
             packages = replace(packages, debian=(DebianPackage("oak", "amd64", "2"),))
-            await request_attestation(served, NODE)
-            await until(lambda: attestation_state(served, NODE) == FAILED)
+            await request_attestation(controller, NODE)
+            await until(lambda: attestation_state(controller, NODE) == FAILED)
 
             packages = rebooted
-            await request_attestation(served, NODE)
-            await until(lambda: attestation_state(served, NODE) == VERIFIED)
+            await request_attestation(controller, NODE)
+            await until(lambda: attestation_state(controller, NODE) == VERIFIED)

@@ -40,8 +40,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ControllerDire
 
 
 def events(count: int, first: int = 1, text: str = "x" * 500) -> list[Report]:
-    told = observation_pb2.LocalEvent(program="p", type="t", text=text)
-    return [Report(sequence=number, local_event=told) for number in range(first, first + count)]
+    event = observation_pb2.LocalEvent(program="p", type="t", text=text)
+    return [Report(sequence=number, local_event=event) for number in range(first, first + count)]
 
 
 def counts(controller: Controller) -> Any:
@@ -125,16 +125,16 @@ async def test_invalid_values_do_not_reach_the_log(controller: Controller, send:
 
 
 async def test_new_link_source_or_leader_does_not_refill_the_budget(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        await served.create_node("n1")
-        await live(served, events(20))
-        written = reports_written(served)
-        await replay_reports(served, events(20, first=21))
-    async with directory.served("r2") as served:
-        await live(served, events(20, first=41))
-        await live(served, events(20), source="another")
-        assert reports_written(served) == written
-        assert counts(served).over_budget == 80 - written
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        await live(controller, events(20))
+        written = reports_written(controller)
+        await replay_reports(controller, events(20, first=21))
+    async with directory.served("r2") as controller:
+        await live(controller, events(20, first=41))
+        await live(controller, events(20), source="another")
+        assert reports_written(controller) == written
+        assert counts(controller).over_budget == 80 - written
 
 
 async def test_drop_counters_cannot_flood_the_log(controller: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,31 +157,31 @@ async def test_dropped_large_reports_are_not_delayed_individually(
 
 
 async def test_failover_does_not_truncate_a_long_offline_backlog(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        await served.create_node("n1")
-        await was_last_heard(served, DAY_MS)
-        await replay_reports(served, events(300))
-    async with directory.served("r2") as served:
-        await replay_reports(served, events(300, first=301))
-        assert (reports_written(served), counts(served)) == (600, None)
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        await was_last_heard(controller, DAY_MS)
+        await replay_reports(controller, events(300))
+    async with directory.served("r2") as controller:
+        await replay_reports(controller, events(300, first=301))
+        assert (reports_written(controller), counts(controller)) == (600, None)
 
 
 async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        await served.create_node("n1")
-        relay = ScriptedRelay(served)
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        relay = ScriptedRelay(controller)
         await relay.greet()
         await relay.bring(0, "n1", "s1")
-        await recorded_of(served, "n1")
-        await was_last_heard(served, DAY_MS)
-    async with directory.served("r2") as served:
-        relay = ScriptedRelay(served)
+        await recorded_of(controller, "n1")
+        await was_last_heard(controller, DAY_MS)
+    async with directory.served("r2") as controller:
+        relay = ScriptedRelay(controller)
         await relay.greet()
         batch = sign_report_batch("n1", "s1", *events(64))
         await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
         assert (await relay.hear_kind("deposit")).sequence == 64
-        await replay_reports(served, events(300, first=65))
-        assert (reports_written(served), counts(served)) == (364, None)
+        await replay_reports(controller, events(300, first=65))
+        assert (reports_written(controller), counts(controller)) == (364, None)
 
 
 async def test_offline_credit_moves_with_the_node(controller: Controller) -> None:
@@ -199,12 +199,12 @@ async def test_node_without_a_backlog_accumulates_no_credit(controller: Controll
 
 
 async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as served:
-        await served.create_node("n1")
+    async with ControllerDirectory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as controller:
+        await controller.create_node("n1")
         states = [node_pb2.ActualState(components=running_app(version, {"text": "x" * 60_000})) for version in "123"]
-        await replay_reports(served, [Report(sequence=1, actual_state=each) for each in states])
-        assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
-        assert counts(served).over_budget == 1
+        await replay_reports(controller, [Report(sequence=1, actual_state=state) for state in states])
+        assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
+        assert counts(controller).over_budget == 1
 
 
 async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(controller: Controller) -> None:

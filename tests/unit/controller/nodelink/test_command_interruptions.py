@@ -129,11 +129,11 @@ async def test_log_outage_delays_reports_and_commands_without_losing_any(control
     command = await issue_command(controller, "n1")
     await agent.hear("command")
     log, append = controller.replica.log, controller.replica.log.append
-    refused: list[Any] = []
+    rejection: list[Any] = []
 
     async def unavailable_twice(*given: Any) -> Any:
-        if len(refused) < 2:
-            refused.append(given)
+        if len(rejection) < 2:
+            rejection.append(given)
             raise LogUnavailable("the disk is away")
         return await append(*given)
 

@@ -119,8 +119,8 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(cont
     urgent = await issue_command(controller, "n1", action=action, override_constraints="CVE-2026-1")
     assert (await agent.hear("command")).command.command_id == urgent.id
     records = [item.write.body() for item in controller.replica.state.audits]
-    noted = [each for each in records if each.action == "constraints.overridden"]
-    assert [(each.resource, each.message) for each in noted] == [(urgent.name, "CVE-2026-1")]
+    noted = [record for record in records if record.action == "constraints.overridden"]
+    assert [(record.resource, record.message) for record in noted] == [(urgent.name, "CVE-2026-1")]
 
 
 async def test_a_watch_shows_each_change_and_ends_when_all_is_done(controller: Controller) -> None:
@@ -134,10 +134,10 @@ async def test_a_watch_shows_each_change_and_ends_when_all_is_done(controller: C
             steps.append(response)  # noqa: PERF401 read while it grows
 
     def seen() -> list[int]:
-        return [each.changed.state for each in steps if each.HasField("changed")]
+        return [step.changed.state for step in steps if step.HasField("changed")]
 
     watching = asyncio.create_task(watch())
-    bookmark = await until(lambda: next((each for each in steps if each.bookmark), None))
+    bookmark = await until(lambda: next((step for step in steps if step.bookmark), None))
     token = bookmark.resume_token
     assert set(seen()) == {PENDING}
     await agent.greet()
@@ -167,7 +167,7 @@ async def test_deliveries_are_listed_by_node_in_pages_and_by_state(controller: C
     async def listed(**fields: Any) -> tuple[list[str], str]:
         request = command_pb2.ListDeliveriesRequest(name=command.name, **fields)
         reply = await controller.stub.ListDeliveries(request)
-        return [each.node for each in reply.deliveries], reply.next_page_token
+        return [delivery.node for delivery in reply.deliveries], reply.next_page_token
 
     first, token = await listed(page_size=2)
     assert (first, await listed(page_size=2, page_token=token)) == (["n1", "n2"], (["n3"], ""))
@@ -338,8 +338,8 @@ async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(con
     stopped = await wait_for_delivery(controller, command.name, CANCELLED, "n2")
     assert stopped.reason == "CANCELLED_BEFORE_DISPATCH"
     assert (await agent.hear("cancel")).cancel.command_id == command.id
-    said = nodelink_pb2.CommandResult(command_id=command.id, state=CANCELLED)
-    await agent.say(result=said)
+    result = nodelink_pb2.CommandResult(command_id=command.id, state=CANCELLED)
+    await agent.say(result=result)
     await wait_for_delivery(controller, command.name, CANCELLED)
     code, _, message = await expect_rpc_error(
         controller.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
@@ -390,8 +390,8 @@ async def test_quarantined_node_accepts_only_read_only_commands(controller: Cont
     apply = command_pb2.Action(
         apply_config=command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
     )
-    refused = await issue_command(controller, "n1", action=apply)
-    delivery = await wait_for_delivery(controller, refused.name, REJECTED)
+    rejection = await issue_command(controller, "n1", action=apply)
+    delivery = await wait_for_delivery(controller, rejection.name, REJECTED)
     assert delivery.reason == "NODE_ISOLATED"
     ping = await issue_command(controller, "n1")
     frame = await agent.hear("command")
@@ -429,12 +429,12 @@ async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(contro
 async def test_a_command_goes_only_to_the_nodes_that_match_its_filter(controller: Controller) -> None:
     await three_agents(controller)
     command = await issue_command(controller, targets=command_pb2.Targets(domain=ROOT, filter="id>=n2"))
-    assert [each.node for each in await list_deliveries(controller, command.name)] == ["n2", "n3"]
+    assert [delivery.node for delivery in await list_deliveries(controller, command.name)] == ["n2", "n3"]
     for targets, code in (
         (command_pb2.Targets(filter="id=none"), grpc.StatusCode.NOT_FOUND),
         (command_pb2.Targets(filter="colour=red"), grpc.StatusCode.INVALID_ARGUMENT),
         (command_pb2.Targets(filter="id=n1", nodes=["n1"]), grpc.StatusCode.INVALID_ARGUMENT),
     ):
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await issue_command(controller, targets=targets)
-        assert refused.value.code() is code
+        assert exc_info.value.code() is code

@@ -189,7 +189,7 @@ def test_only_long_replays_are_recorded_during_a_reconnect_storm() -> None:
     for number in range(STORM_NODES + 1):
         queue.add(replace(change(0, f"n{number}"), mode=Mode.REPLAYING))
     queue.add(change(0, "n0"))
-    assert [each.change.node for each in queue.pop_due(0.0, 100)] == ["n0"]
+    assert [change.change.node for change in queue.pop_due(0.0, 100)] == ["n0"]
     assert queue.wait_s(0.0) == TRANSIENT_DELAY_S
     assert len(queue.pop_due(TRANSIENT_DELAY_S, 100)) == STORM_NODES
 
@@ -221,9 +221,9 @@ def test_timing_updates_are_sent_in_limited_batches() -> None:
     for number in range(600):
         links.add(link(f"n{number}", 0.0))
     links.set_node_count(600)
-    for told in (250, 500, 600, 600):
+    for expected_count in (250, 500, 600, 600):
         links.send_timing_updates(0.0)
-        assert sum(len(told_intervals(held)) for held in links) == told
+        assert sum(len(told_intervals(held)) for held in links) == expected_count
 
 
 def test_node_that_changes_again_keeps_its_place_in_the_queue() -> None:
@@ -248,15 +248,15 @@ def test_sweeps_match_a_check_of_every_link(steps: list[tuple[set[str], int, int
             else:
                 existing_link.record_activity(now_s)
         now_s += elapsed_s
-        expected_open = [links.is_alive(each, now_s) for each in links]
+        expected_open = [links.is_alive(link, now_s) for link in links]
         links.sweep(now_s)
-        assert [each.is_open for each in links] == expected_open
+        assert [link.is_open for link in links] == expected_open
         links.set_node_count(node_count)
         links.send_timing_updates(now_s)
-        for each in links:
-            assert 1 / RETIME_FACTOR <= each.interval_s / links.timing.interval_s <= RETIME_FACTOR
-            if not each.is_open:
-                links.remove(each)
+        for other_link in links:
+            assert 1 / RETIME_FACTOR <= other_link.interval_s / links.timing.interval_s <= RETIME_FACTOR
+            if not other_link.is_open:
+                links.remove(other_link)
 
 
 def test_sweep_skips_links_that_cannot_have_timed_out() -> None:
@@ -284,7 +284,7 @@ async def test_broadcast_wakes_one_slice_of_senders_per_iteration(kind: str) -> 
         await asyncio.sleep(0)
         if kind == "goodbye":
             links.close_all(nodelink_pb2.LINK_END_MOVED, "moved", "the domain has moved")
-            assert not any(each.is_open for each in links)
+            assert not any(link.is_open for link in links)
         else:
             links.advertise(ReplicaAddresses(controllers=["r1:7443"]))
         for iteration in range(5):

@@ -59,8 +59,8 @@ async def test_second_key_with_the_same_certificate_is_reported_while_the_first_
     assert link is not None
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await first.hear("heartbeat_ack")
-    refused = await relay.bring(0, "n1", key=agent_signing_key("thief"), vouching=own)
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
+    rejection = await relay.bring(0, "n1", key=agent_signing_key("thief"), vouching=own)
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     found = await until(lambda: incident(controller))
     assert (found.kind, found.reason, found.relay) == (COPIED, "ANOTHER_KEY", "relay-1")
     assert found.linked_source == link.peer
@@ -132,8 +132,8 @@ async def zone(
 
 async def stray(controller: Controller, run: str) -> None:
     own = controller.leaf(Kind.NODE, "n1", ZONE)
-    refused = await ScriptedAgent(controller, run=run, shown=own).greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
+    rejection = await ScriptedAgent(controller, run=run, shown=own).greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_MOVED, rejection
 
 
 async def test_duplicate_that_connects_to_another_controller_is_reported_there(zone: Controller) -> None:

@@ -32,8 +32,8 @@ async def move(controller: Controller, transition: LifecycleTrigger, **details: 
 
     def decide(proposal: Proposal) -> None:
         winner = proposal.winner(key)
-        asked = TransitionRequest(transition, "by hand", **details)
-        entered = apply_transition(winner.body() if winner else None, asked, proposal.wall_ms)
+        request = TransitionRequest(transition, "by hand", **details)
+        entered = apply_transition(winner.body() if winner else None, request, proposal.wall_ms)
         proposal.write(*key, entered, principal="user:test")
 
     await controller.submit(decide)

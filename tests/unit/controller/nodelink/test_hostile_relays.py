@@ -56,11 +56,11 @@ async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller
 async def thief(controller: Controller, serve: Serve) -> AsyncIterator[str]:
     """Serves agents with a relay's certificate. Yields the address."""
     assert controller.certificates is not None
-    held = ReloadedCredentials(controller.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
+    credentials = ReloadedCredentials(controller.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
     servicer: Any = type("Thief", (), {"Connect": staticmethod(serve)})
     server = grpc.aio.server()
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(servicer, server)
-    port = server.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
+    port = server.add_secure_port("127.0.0.1:0", ListenerTls(credentials).credentials())
     await server.start()
     try:
         yield f"127.0.0.1:{port}"
@@ -92,7 +92,7 @@ def tampering_relay(controller: Controller, change: Callable[[Request], list[Req
     channel = controller.channel_as(controller.leaf(Kind.RELAY, "relay-1"))
 
     async def serve(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
-        changed = (each async for request in requests for each in change(request))
+        changed = (tampered async for request in requests for tampered in change(request))
         async for frame in nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect(changed):
             yield frame
 
@@ -256,8 +256,8 @@ async def test_command_that_a_relay_delays_past_expiry_does_not_run(
 
     async def noted(requests: AsyncIterator[Request]) -> AsyncIterator[Request]:
         async for request in requests:
-            if (said := Request.FromString(request.signed.frame)).HasField("result"):
-                results.append(said.result.state)
+            if (frame := Request.FromString(request.signed.frame)).HasField("result"):
+                results.append(frame.result.state)
             yield request
 
     async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:

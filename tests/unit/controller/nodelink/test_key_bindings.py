@@ -120,8 +120,8 @@ async def test_one_caller_cannot_exhaust_the_incident_limit(controller: Controll
 
 
 async def test_relay_certificate_endorses_the_relays_own_node(controller: Controller, relay: ScriptedRelay) -> None:
-    shown = controller.leaf(Kind.RELAY, "relay-1")
-    assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
+    presented = controller.leaf(Kind.RELAY, "relay-1")
+    assert (await relay.bring(0, "relay-1", vouching=presented)).HasField("welcome")
 
 
 async def test_voucher_from_another_handshake_is_rejected(controller: Controller, own: Credentials) -> None:
@@ -302,12 +302,12 @@ async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(
         [record] = audit_records(plain, "node.key_pinned")
         assert record.details == {"key_id": compute_key_id(agent_signing_key("n1").public_key)}
     directory.certificates = certificate_tree
-    async with directory.served() as served:
-        own = served.leaf(Kind.NODE, "n1")
-        assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
-        assert pinned_key(served).certificate == fingerprint(own.leaf)
-        assert pinned_key(served).public_key == agent_signing_key("n1").public_key
-        [record] = audit_records(served, "node.key_bound")
+    async with directory.served() as controller:
+        own = controller.leaf(Kind.NODE, "n1")
+        assert (await ScriptedAgent(controller, shown=own).greet()).HasField("welcome")
+        assert pinned_key(controller).certificate == fingerprint(own.leaf)
+        assert pinned_key(controller).public_key == agent_signing_key("n1").public_key
+        [record] = audit_records(controller, "node.key_bound")
         assert (record.principal, record.resource) == ("controller:global-control", f"domains/{ROOT}/nodes/n1")
         assert record.details["certificate"] == fingerprint(own.leaf)
 

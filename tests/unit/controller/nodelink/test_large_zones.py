@@ -32,15 +32,15 @@ async def link(controller: Controller, node: str) -> ScriptedAgent:
 
 async def test_heartbeat_interval_of_existing_links_follows_the_zone_size(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path, heartbeat_interval_s=1.0, max_heartbeats_per_s=0.1)
-    async with directory.served() as served:
-        await served.create_node("n1")
-        relay = ScriptedRelay(served)
+    async with directory.served() as controller:
+        await controller.create_node("n1")
+        relay = ScriptedRelay(controller)
         assert (await relay.greet()).welcome.heartbeat_interval.seconds == 1
         await relay.bring(0, "n1")
         timing = (await relay.hear_node(0)).response.heartbeat_timing
         assert (timing.heartbeat_interval.seconds, timing.silence_limit.seconds) == (10, 15)
         await relay.say(heartbeats={"number": 1})
-        direct = await link(served, "n2")
+        direct = await link(controller, "n2")
         assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 30
         await relay.request(0, goodbye={"reason": "the agent stops"})
         assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 15
@@ -60,38 +60,38 @@ async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(tmp_path: 
 
 
 async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
-        first = await link(served, "n1")
-        refused = await ScriptedAgent(served).greet()
-        assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+    async with directory.served() as controller:
+        first = await link(controller, "n1")
+        rejection = await ScriptedAgent(controller).greet()
+        assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
         assert await first.hear("heartbeat_timing")
 
 
 async def test_silent_callers_do_not_block_reconnects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_SLOTS", 1)
     monkeypatch.setattr(admission, "MAX_HOLD_S", 1e6)
-    async with ControllerDirectory(tmp_path, max_replays=1).served() as served:
+    async with ControllerDirectory(tmp_path, max_replays=1).served() as controller:
         for node in ("no-proof", "no-backlog", "n1"):
-            await served.create_node(node)
-        no_proof, no_backlog = (ScriptedAgent(served, node) for node in ("no-proof", "no-backlog"))
+            await controller.create_node(node)
+        no_proof, no_backlog = (ScriptedAgent(controller, node) for node in ("no-proof", "no-backlog"))
         await no_proof.say(hello=no_proof.hello())
         await no_proof.hear("challenge")
         await no_backlog.greet(backlog_reports=1000, oldest_report=1)
         await no_backlog.hear("replay_turn")
-        agent = ScriptedAgent(served)
+        agent = ScriptedAgent(controller)
         await agent.greet(backlog_reports=1, oldest_report=1)
         await agent.replay(1, nodelink_pb2.Report(actual_state=node_pb2.ActualState()))
         assert await agent.hear("lock_released")
 
 
 async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, arrivals_per_s=0.1).served() as served:
-        await link(served, "n1")
-        await served.create_node("n2")
-        waiting = served.host.node_links.link_manager.admission
-        relay = ScriptedRelay(served)
+    async with ControllerDirectory(tmp_path, arrivals_per_s=0.1).served() as controller:
+        await link(controller, "n1")
+        await controller.create_node("n2")
+        waiting = controller.host.node_links.link_manager.admission
+        relay = ScriptedRelay(controller)
         await relay.greet()
-        await relay.request(0, hello=ScriptedAgent(served, "n2").hello(**PATIENT))
+        await relay.request(0, hello=ScriptedAgent(controller, "n2").hello(**PATIENT))
         await until(lambda: waiting.waiting == 1)
         await relay.close(0)
         assert (await relay.hear_node(0)).HasField("closed")
@@ -111,22 +111,22 @@ async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(controll
 
 
 async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, max_links=2).served() as served:
-        agents = [await link(served, node) for node in ("n1", "n2")]
-        assert (await ScriptedAgent(served, run=agents[0].run).greet()).HasField("welcome")
-        await served.create_node("n3")
-        other = ScriptedAgent(served, "n3")
+    async with ControllerDirectory(tmp_path, max_links=2).served() as controller:
+        agents = [await link(controller, node) for node in ("n1", "n2")]
+        assert (await ScriptedAgent(controller, run=agents[0].run).greet()).HasField("welcome")
+        await controller.create_node("n3")
+        other = ScriptedAgent(controller, "n3")
         await other.say(hello=other.hello())
         assert "max_links" in (await other.hear()).goodbye.message
 
 
 async def test_closed_link_is_freed_without_a_garbage_collection(directory: ControllerDirectory) -> None:
-    async with directory.served() as served:
+    async with directory.served() as controller:
         gc.disable()
         try:
-            agent = await link(served, "n1")
-            reference = weakref.ref(next(iter(served.host.node_links.links)))
-            await link(served, "n2")  # Background tasks refer to the link that they processed last.
+            agent = await link(controller, "n1")
+            reference = weakref.ref(next(iter(controller.host.node_links.links)))
+            await link(controller, "n2")  # Background tasks refer to the link that they processed last.
             await agent.say(goodbye={"reason": "the agent stops"})
             await until(lambda: reference() is None, "the link to be freed")
         finally:

@@ -132,54 +132,54 @@ async def test_reports_with_a_lost_acknowledgement_are_not_a_backlog(controller:
 
 
 async def test_silent_agent_is_disconnected(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, heartbeat_interval_s=0.1).served() as served:
-        await served.create_node("n1")
-        agent = ScriptedAgent(served)
+    async with ControllerDirectory(tmp_path, heartbeat_interval_s=0.1).served() as controller:
+        await controller.create_node("n1")
+        agent = ScriptedAgent(controller)
         await agent.greet()
         end = await agent.hear("goodbye")
         assert "heartbeat timed out" in end.goodbye.message
-        await until(lambda: mode_of(served) == AUTONOMOUS)
-        assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
+        await until(lambda: mode_of(controller) == AUTONOMOUS)
+        assert controller.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
 async def test_second_agent_is_rejected_while_the_first_is_connected(controller: Controller) -> None:
     first = ScriptedAgent(controller)
     await first.greet()
-    refused = await ScriptedAgent(controller, source="s2").greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
-    assert refused.goodbye.retry_after.ToMilliseconds() >= 1000
+    rejection = await ScriptedAgent(controller, source="s2").greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+    assert rejection.goodbye.retry_after.ToMilliseconds() >= 1000
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await first.hear("heartbeat_ack")).heartbeat_ack.ping_ms == 1
 
 
 async def test_unknown_node_is_rejected_with_a_remedy(controller: Controller) -> None:
-    refused = await ScriptedAgent(controller, "stranger").greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
-    assert "enrollment is not open" in refused.goodbye.message
+    rejection = await ScriptedAgent(controller, "stranger").greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
+    assert "enrollment is not open" in rejection.goodbye.message
     assert controller.body(ROOT, "nodes/stranger", EXISTENCE) is None
 
 
 async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path, enrollment="open")
-    async with directory.served() as served:
+    async with directory.served() as controller:
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
-        welcome = await ScriptedAgent(served, "newcomer").greet()
+        welcome = await ScriptedAgent(controller, "newcomer").greet()
         assert welcome.welcome.domain == ROOT
-        assert served.body(ROOT, "nodes/newcomer", EXISTENCE).exists
-        assert served.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
-        assert served.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
-        audit = served.replica.state.audits[-1].write.body()
+        assert controller.body(ROOT, "nodes/newcomer", EXISTENCE).exists
+        assert controller.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
+        assert controller.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
+        audit = controller.replica.state.audits[-1].write.body()
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
-        pinning = served.replica.state.audits[-2].write.body()
-        assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
+        pinning = controller.replica.state.audits[-2].write.body()
+        assert [change.field for change in pinning.changes] == ["agent_key.key_id"]
 
 
 async def test_node_of_another_domain_is_referred_to_its_controller(controller: Controller) -> None:
     await controller.declare("edge-a1", controller="edge-a1-control")
     await controller.create_node("n2", "edge-a1")
-    refused = await ScriptedAgent(controller, "n2").greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED
-    assert "edge-a1-control" in refused.goodbye.message
+    rejection = await ScriptedAgent(controller, "n2").greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_MOVED
+    assert "edge-a1-control" in rejection.goodbye.message
 
 
 async def test_node_of_a_domain_without_a_controller_connects_upstream(controller: Controller) -> None:
@@ -226,9 +226,9 @@ async def test_invalid_handshake_is_rejected_with_a_reason(controller: Controlle
         (ScriptedAgent(controller, source=""), "source"),
         (ScriptedAgent(controller, source="x" * 200), "source"),
     ):
-        refused = await agent.greet()
-        assert refused.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-        assert cause in refused.goodbye.message
+        rejection = await agent.greet()
+        assert rejection.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+        assert cause in rejection.goodbye.message
 
 
 async def test_stream_without_an_initial_handshake_is_rejected(controller: Controller) -> None:
@@ -245,13 +245,13 @@ async def test_second_handshake_closes_the_link(controller: Controller) -> None:
 
 
 async def test_link_limit_is_enforced(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, max_links=1).served() as served:
-        await served.create_node("n1")
-        await served.create_node("n2")
-        await ScriptedAgent(served, "n1").greet()
-        refused = await ScriptedAgent(served, "n2").greet()
-        assert "max_links" in refused.goodbye.message
-        assert refused.goodbye.HasField("retry_after")
+    async with ControllerDirectory(tmp_path, max_links=1).served() as controller:
+        await controller.create_node("n1")
+        await controller.create_node("n2")
+        await ScriptedAgent(controller, "n1").greet()
+        rejection = await ScriptedAgent(controller, "n2").greet()
+        assert "max_links" in rejection.goodbye.message
+        assert rejection.goodbye.HasField("retry_after")
 
 
 async def test_agent_that_does_not_read_is_dropped_and_its_slot_freed(controller: Controller) -> None:
@@ -277,17 +277,17 @@ async def test_shutdown_sends_goodbye_and_records_no_transition(controller: Cont
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_SHUTDOWN
     await until(lambda: controller.host.node_links.links.get("n1") is None)
     assert mode_of(controller) == LIVE
-    refused = await ScriptedAgent(controller).greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
+    rejection = await ScriptedAgent(controller).greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
 
 
 async def test_standby_redirects_to_the_leader(directory: ControllerDirectory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
-        refused = await ScriptedAgent(standby).greet()
-        assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
-        assert "r1@" in refused.goodbye.message
-        assert refused.fence.fencing_token == 0
+        rejection = await ScriptedAgent(standby).greet()
+        assert rejection.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
+        assert "r1@" in rejection.goodbye.message
+        assert rejection.fence.fencing_token == 0
 
 
 async def test_replica_never_redirects_to_itself(controller: Controller) -> None:

@@ -135,4 +135,4 @@ async def test_configuration_is_recorded_before_its_command_is_sent(controller: 
     await agent.hear("command")
     (update,) = baseline(controller).updates
     assert update.config_hash == compute_configuration_hash(document)
-    assert [each.register for each in update.measurements.registers] == ["configuration"]
+    assert [register.register for register in update.measurements.registers] == ["configuration"]

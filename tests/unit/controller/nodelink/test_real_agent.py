@@ -36,22 +36,22 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document.update({"mode": "strict"})
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
-        await until(lambda: fact(served, "actual_state") is not None)
-        assert fact(served, "node_spec").kind == node_pb2.NODE_KIND_EDGE
-        assert fact(served, "inventory").hostname == NODE
-        chunks = get_inventory_chunk_digests(fact(served, "inventory"))
+    async with directory.served() as controller, running_agent(tmp_path / "agent", controller.address):
+        await until(lambda: fact(controller, "actual_state") is not None)
+        assert fact(controller, "node_spec").kind == node_pb2.NODE_KIND_EDGE
+        assert fact(controller, "inventory").hostname == NODE
+        chunks = get_inventory_chunk_digests(fact(controller, "inventory"))
         assert chunks
-        assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
-        await until(lambda: (link := fact(served, "link_state")) and link.mode == LIVE)
+        assert await controller.host.node_links.link_manager.blobs.missing(chunks) == []
+        await until(lambda: (link := fact(controller, "link_state")) and link.mode == LIVE)
 
-        ping = await issue_command(served, NODE, semantics=AT_MOST_ONCE)
-        assert (await wait_for_delivery(served, ping.name, SUCCEEDED, NODE)).attempts == 1
-        config = await issue_command(served, NODE, action=apply)
-        await wait_for_delivery(served, config.name, SUCCEEDED, NODE)
-        await until(lambda: app_state(fact(served, "actual_state")).configuration == document)
-        assert (await get_command(served, config.name)).done
-        await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
+        ping = await issue_command(controller, NODE, semantics=AT_MOST_ONCE)
+        assert (await wait_for_delivery(controller, ping.name, SUCCEEDED, NODE)).attempts == 1
+        config = await issue_command(controller, NODE, action=apply)
+        await wait_for_delivery(controller, config.name, SUCCEEDED, NODE)
+        await until(lambda: app_state(fact(controller, "actual_state")).configuration == document)
+        assert (await get_command(controller, config.name)).done
+        await until(lambda: controller.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
 
 async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path) -> None:
@@ -74,16 +74,16 @@ async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path
 
 async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
-        links, kinds = served.host.node_links.links, []
-        await until(lambda: fact(served, "actual_state") is not None)
-        await set_drift_correction(served)
-        await declare_version(served, "", log="info")
-        await until(lambda: app_state(fact(served, "actual_state")).config_hash)
+    async with directory.served() as controller, running_agent(tmp_path / "agent", controller.address):
+        links, kinds = controller.host.node_links.links, []
+        await until(lambda: fact(controller, "actual_state") is not None)
+        await set_drift_correction(controller)
+        await declare_version(controller, "", log="info")
+        await until(lambda: app_state(fact(controller, "actual_state")).config_hash)
         with patch.object(Dispatcher, "on_result") as lost_answer:
-            ping = await issue_command(served, NODE)
+            ping = await issue_command(controller, NODE)
             await until(lambda: lost_answer.called)
-        await served.clock.advance(seconds=3)
+        await controller.clock.advance(seconds=3)
 
         def send(link: Link, frame: Any, original: Any = Link.send) -> Any:
             kinds.append(frame.WhichOneof("kind"))
@@ -91,7 +91,7 @@ async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Pat
 
         with patch.object(Link, "send", send):
             links.close_all(nodelink_pb2.LINK_END_UNSPECIFIED, "test", "a cut")
-            assert (await wait_for_delivery(served, ping.name, SUCCEEDED, NODE)).attempts == 1
-            await served.clock.advance(seconds=3)
+            assert (await wait_for_delivery(controller, ping.name, SUCCEEDED, NODE)).attempts == 1
+            await controller.clock.advance(seconds=3)
         assert "welcome" in kinds
         assert not {"command", "desired_state"}.intersection(kinds)

@@ -52,49 +52,49 @@ async def test_rejected_deposit_gets_a_reason(
     assert controller.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
 
 
-def flip(said: relay_pb2.Deposit) -> None:
-    said.batch.reports[0] = said.batch.reports[0].replace(b"v1", b"v9")
+def flip(buffered: relay_pb2.Deposit) -> None:
+    buffered.batch.reports[0] = buffered.batch.reports[0].replace(b"v1", b"v9")
 
 
-def rechain(said: relay_pb2.Deposit) -> None:
+def rechain(buffered: relay_pb2.Deposit) -> None:
     """As a relay would that knows the chain and has no key."""
     forged = deposit(build_report(1, "v9"), build_report(2, "v2")).batch
-    signature = said.batch.signature
-    said.batch.CopyFrom(forged)
-    said.batch.signature = signature
+    signature = buffered.batch.signature
+    buffered.batch.CopyFrom(forged)
+    buffered.batch.signature = signature
 
 
-def swap(said: relay_pb2.Deposit) -> None:
-    said.batch.reports[:] = reversed(said.batch.reports)
+def swap(buffered: relay_pb2.Deposit) -> None:
+    buffered.batch.reports[:] = reversed(buffered.batch.reports)
 
 
-def cut(said: relay_pb2.Deposit) -> None:
-    del said.batch.reports[1:]
-    said.batch.chain_hash = sign_report_batch("n1", "s-n1", build_report(1, "v1")).chain_hash
+def cut(buffered: relay_pb2.Deposit) -> None:
+    del buffered.batch.reports[1:]
+    buffered.batch.chain_hash = sign_report_batch("n1", "s-n1", build_report(1, "v1")).chain_hash
 
 
-def unsign(said: relay_pb2.Deposit) -> None:
-    said.batch.ClearField("signature")
+def unsign(buffered: relay_pb2.Deposit) -> None:
+    buffered.batch.ClearField("signature")
 
 
-def rename(said: relay_pb2.Deposit) -> None:
-    said.source = "s-other"
+def rename(buffered: relay_pb2.Deposit) -> None:
+    buffered.source = "s-other"
 
 
-def sign_otherwise(said: relay_pb2.Deposit) -> None:
-    said.batch.signature = deposit(
+def sign_otherwise(buffered: relay_pb2.Deposit) -> None:
+    buffered.batch.signature = deposit(
         build_report(1, "v1"), build_report(2, "v2"), key=agent_signing_key("another")
     ).batch.signature
 
 
-def sign_as_a_replay(said: relay_pb2.Deposit) -> None:
+def sign_as_a_replay(buffered: relay_pb2.Deposit) -> None:
     """A signature that the agent gave to another end: of a replay over a session."""
-    message = replay_end_message(b"token", 2, 0, said.batch.chain_hash)
-    said.batch.signature = agent_signing_key("n1").sign(message)
+    message = replay_end_message(b"token", 2, 0, buffered.batch.chain_hash)
+    buffered.batch.signature = agent_signing_key("n1").sign(message)
 
 
-def say_nothing(said: relay_pb2.Deposit) -> None:
-    said.CopyFrom(deposit(nodelink_pb2.Report(sequence=1)))
+def say_nothing(buffered: relay_pb2.Deposit) -> None:
+    buffered.CopyFrom(deposit(nodelink_pb2.Report(sequence=1)))
 
 
 @pytest.mark.parametrize(
@@ -115,9 +115,9 @@ def say_nothing(said: relay_pb2.Deposit) -> None:
 async def test_a_relay_cannot_forge_a_deposit(
     controller: Controller, relay: ScriptedRelay, tamper: Callable[[relay_pb2.Deposit], None], reason: str
 ) -> None:
-    said = deposit(build_report(1, "v1"), build_report(2, "v2"))
-    tamper(said)
-    ack = await send_buffered_reports(relay, said)
+    buffered = deposit(build_report(1, "v1"), build_report(2, "v2"))
+    tamper(buffered)
+    ack = await send_buffered_reports(relay, buffered)
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
     assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None

@@ -47,11 +47,11 @@ def heartbeats(table: ConnectivityTable) -> RelayHeartbeats:
 
 def test_batches_equal_single_heartbeats(table: ConnectivityTable, heartbeats: RelayHeartbeats) -> None:
     single = linked_table()
-    chance = random.Random(7)
+    rng = random.Random(7)
     for round_number in range(1, 30):
-        heard = chance.sample(range(NODES), 60)
-        rtts_us = [chance.choice((0, chance.randrange(1, 3_000_000))) for _ in heard]
-        backlogs = [chance.choice((0, chance.randrange(1000))) for _ in heard]
+        heard = rng.sample(range(NODES), 60)
+        rtts_us = [rng.choice((0, rng.randrange(1, 3_000_000))) for _ in heard]
+        backlogs = [rng.choice((0, rng.randrange(1000))) for _ in heard]
         batch = relay_pb2.HeartbeatBatch(nodes=heard, rtts_us=rtts_us, backlogs=backlogs)
         heartbeats.apply_batch(batch, float(round_number))
         for number, rtt_us, backlog in zip(heard, rtts_us, backlogs, strict=True):

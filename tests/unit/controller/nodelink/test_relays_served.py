@@ -40,7 +40,7 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
     for node in ("n1", "n2"):
         recorded = await recorded_of(controller, node)
         assert (recorded.mode, recorded.relay) == (LIVE, "relay-1")
-    assert [len(each) for each in controller.host.relay_links.streams.values()] == [2]
+    assert [len(stream) for stream in controller.host.relay_links.streams.values()] == [2]
 
 
 async def test_relay_is_not_relayed_through_itself(controller: Controller, relay: ScriptedRelay) -> None:
@@ -99,8 +99,8 @@ async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
 
 
 async def test_rejecting_a_node_does_not_disconnect_its_relay(controller: Controller, relay: ScriptedRelay) -> None:
-    refused = await relay.bring(0, "nobody")
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
+    rejection = await relay.bring(0, "nobody")
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert (await relay.hear_node(0)).HasField("closed")
     await relay.close(0)
     assert (await relay.bring(0, "n1")).HasField("welcome")
@@ -136,9 +136,9 @@ async def test_agent_can_switch_to_another_path(controller: Controller) -> None:
     first = ScriptedRelay(controller)
     await first.greet()
     assert (await first.bring(0, "n1", "same", run="r")).HasField("welcome")
-    told = await direct.hear("goodbye")
-    assert told.goodbye.reason == nodelink_pb2.LINK_END_HANDED_OVER
-    assert "relay relay-1" in told.goodbye.message
+    frame = await direct.hear("goodbye")
+    assert frame.goodbye.reason == nodelink_pb2.LINK_END_HANDED_OVER
+    assert "relay relay-1" in frame.goodbye.message
     await until(lambda: link_state(controller, "n1").relay == "relay-1")
     assert link_state(controller, "n1").reason == "path_changed"
     second = ScriptedRelay(controller, "relay-2", "rs2")
@@ -157,14 +157,14 @@ async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
     controller: Controller, relay: ScriptedRelay
 ) -> None:
     await ScriptedAgent(controller, source="one").greet()
-    refused = await relay.bring(0, "n1", "two")
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+    rejection = await relay.bring(0, "n1", "two")
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
 async def test_agent_clones_do_not_steal_the_link_from_each_other(controller: Controller, relay: ScriptedRelay) -> None:
     await ScriptedAgent(controller, source="same").greet()
-    refused = await relay.bring(0, "n1", "same")
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+    rejection = await relay.bring(0, "n1", "same")
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
 # Two relays of one name.
@@ -184,9 +184,9 @@ async def test_ordinary_node_cannot_act_as_a_relay(controller: Controller) -> No
             ROOT, "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE), principal="user:test"
         )
     )
-    refused = await ScriptedRelay(controller, "n1").greet()
-    assert refused.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    assert "NODE_KIND_EDGE" in refused.goodbye.message
+    rejection = await ScriptedRelay(controller, "n1").greet()
+    assert rejection.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+    assert "NODE_KIND_EDGE" in rejection.goodbye.message
 
 
 async def test_slow_relay_receives_the_reason_for_its_disconnection(controller: Controller) -> None:
@@ -196,9 +196,9 @@ async def test_slow_relay_receives_the_reason_for_its_disconnection(controller: 
         assert not stream.is_closed
         stream.handle_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
     assert stream.is_closed
-    [told] = [message async for message in stream.frames()]
-    assert "reading too slowly" in told.goodbye.message
-    assert told.goodbye.HasField("retry_after")
+    [frame] = [message async for message in stream.frames()]
+    assert "reading too slowly" in frame.goodbye.message
+    assert frame.goodbye.HasField("retry_after")
 
 
 # Hostile frames.
@@ -242,9 +242,9 @@ async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
     controller: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
 ) -> None:
     await relay.say(**frame)
-    said = (await relay.hear()).goodbye
-    assert said.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    assert complaint in said.message
+    goodbye = (await relay.hear()).goodbye
+    assert goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+    assert complaint in goodbye.message
     assert await relay.hear() is None
 
 
@@ -253,8 +253,8 @@ async def test_node_protocol_error_disconnects_only_that_node(controller: Contro
     await relay.bring(0, "n1")
     await relay.bring(1, "n2")
     await relay.request(0, report=build_report(9, "v9"))
-    said = (await relay.hear_node(0)).response.goodbye
-    assert said.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+    goodbye = (await relay.hear_node(0)).response.goodbye
+    assert goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     await relay.request(0, report=build_report(10, "v10"))
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=1, nodes=[0, 1]))
     assert (await relay.hear_kind("heartbeats")).number == 1
@@ -263,5 +263,5 @@ async def test_node_protocol_error_disconnects_only_that_node(controller: Contro
 async def test_stream_without_a_hello_is_rejected(controller: Controller) -> None:
     relay = ScriptedRelay(controller)
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
-    said = (await relay.hear()).goodbye
-    assert "expected a hello frame" in said.message
+    goodbye = (await relay.hear()).goodbye
+    assert "expected a hello frame" in goodbye.message

@@ -52,7 +52,7 @@ async def stage_three(controller: Controller) -> ScriptedAgent:
     chunk = agent.chunk(1, *reports(3))
     chunk.ClearField("signature")
     await agent.say(replay_chunk=chunk)
-    await until(lambda: [each.staged for each in controller.host.node_links.link_manager.replays] == [3])
+    await until(lambda: [replay.staged for replay in controller.host.node_links.link_manager.replays] == [3])
     return agent
 
 
@@ -161,13 +161,13 @@ async def test_nodes_that_wait_to_connect_are_counted(directory: ControllerDirec
 
 @pytest.mark.parametrize("fields", [{"domain": "Not An Id"}, {"node": "Not An Id"}, {"page_size": -1}])
 async def test_malformed_query_is_rejected(controller: Controller, fields: Any) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await list_reconnects(controller, **fields)
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_standby_has_no_replays(directory: ControllerDirectory) -> None:
     async with directory.served() as _, directory.served("r2", standby=True) as standby:
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await list_reconnects(standby)
-        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE

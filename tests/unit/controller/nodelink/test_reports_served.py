@@ -63,8 +63,8 @@ async def test_each_event_of_a_node_is_written_once(controller: Controller) -> N
     agent, _ = await connect_agent(controller)
     before = reports_written(controller)
     for number in (1, 2, 3):
-        told = observation_pb2.LocalEvent(program="backup", type="ran", text=str(number))
-        await agent.report(number, local_event=told)
+        event = observation_pb2.LocalEvent(program="backup", type="ran", text=str(number))
+        await agent.report(number, local_event=event)
     while (await agent.hear("report_ack")).report_ack.sequence < 3:
         pass
     assert reports_written(controller) == before + 3

@@ -55,10 +55,10 @@ class MtlsHarness:
 @pytest.fixture
 async def harness(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[MtlsHarness]:
     directory = ControllerDirectory(tmp_path / "controller", certificate_tree)
-    async with directory.served() as served:
+    async with directory.served() as controller:
         for node in ("n1", "n2"):
-            await served.create_node(node)
-        yield MtlsHarness(served, certificate_tree)
+            await controller.create_node(node)
+        yield MtlsHarness(controller, certificate_tree)
 
 
 async def wait_for_stream_error(call: Any) -> grpc.aio.AioRpcError:
@@ -98,8 +98,8 @@ async def test_relayed_node_is_checked_against_its_own_certificate(harness: Mtls
 
     await harness.revoke("node:n1")
 
-    said = (await relay.hear_node(0)).response.goodbye
-    assert said.reason == nodelink_pb2.LINK_END_IDENTITY
+    goodbye = (await relay.hear_node(0)).response.goodbye
+    assert goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     assert (await relay.hear_node(0)).HasField("closed")
     await relay.close(0)
     again = await relay.bring(0, "n1", vouching=old)
@@ -115,13 +115,13 @@ async def test_relayed_node_is_checked_against_its_own_certificate(harness: Mtls
 
 
 async def test_revoked_relay_is_disconnected_with_all_its_nodes(harness: MtlsHarness) -> None:
-    shown = harness.leaf("relay-1", Kind.RELAY)
-    relay = ScriptedRelay(harness.served, shown=shown)
+    presented = harness.leaf("relay-1", Kind.RELAY)
+    relay = ScriptedRelay(harness.served, shown=presented)
     await relay.greet()
     assert (await relay.bring(0, "n1", vouching=harness.leaf("n1"))).HasField("welcome")
     await harness.revoke("relay:relay-1")
     assert (await wait_for_stream_error(relay.call)).code() is grpc.StatusCode.UNAUTHENTICATED
     await until(lambda: not harness.served.host.relay_links.streams)
     await until(lambda: not len(harness.served.host.node_links.links))
-    again = ScriptedRelay(harness.served, shown=shown)
+    again = ScriptedRelay(harness.served, shown=presented)
     assert (await wait_for_stream_error(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED

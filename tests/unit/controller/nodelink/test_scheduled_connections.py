@@ -22,6 +22,6 @@ async def test_commands_for_a_possibly_departed_agent_wait_until_it_polls_again(
     await until(lambda: may_leave(agent))
     command = await issue_command(controller, "n1", semantics=AT_MOST_ONCE)
     await clock.advance(seconds=1)
-    assert [each.state for each in await list_deliveries(controller, command.name)] == [PENDING]
+    assert [delivery.state for delivery in await list_deliveries(controller, command.name)] == [PENDING]
     assert not await may_leave(agent)
     assert (await agent.hear("command")).command.command_id == command.id

@@ -132,7 +132,7 @@ async def test_the_last_report_of_an_agent_that_stops_is_committed(controller: C
 
 async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]]], int]:
     """Lets nodes report over links that break, to leaders that end. Returns their events, and the commits of these."""
-    chance, directory = random.Random(seed), ControllerDirectory(path)
+    rng, directory = random.Random(seed), ControllerDirectory(path)
     made: dict[str, list[Report]] = {f"n{number}": [] for number in range(4)}
     agents: dict[str, ScriptedAgent] = {}
 
@@ -150,14 +150,14 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
                     await controller.create_node(node)
                 await connect(controller, node)
             for _ in range(40):
-                node = chance.choice(list(made))
-                each = build_report(len(made[node]) + 1, text := str(chance.random()))
-                if chance.random() < 0.5:
-                    each.local_event.CopyFrom(observation_pb2.LocalEvent(text=text))
-                made[node].append(each)
-                await agents[node].say(report=each)
-                await controller.clock.advance(seconds=chance.choice((0, 0.001, 0.05)))
-                if chance.random() < 0.1:
+                node = rng.choice(list(made))
+                report = build_report(len(made[node]) + 1, text := str(rng.random()))
+                if rng.random() < 0.5:
+                    report.local_event.CopyFrom(observation_pb2.LocalEvent(text=text))
+                made[node].append(report)
+                await agents[node].say(report=report)
+                await controller.clock.advance(seconds=rng.choice((0, 0.001, 0.05)))
+                if rng.random() < 0.1:
                     agents[node].vanish()
                     await connect(controller, node)
             if is_last:
@@ -169,7 +169,7 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
         found[event.subject].append((event.report_sequence, text))
     assert len(events) == sum(map(len, made.values()))
     commits = len({offset for offset, _ in events})
-    return {node: sorted(each) for node, each in found.items()}, commits
+    return {node: sorted(reports) for node, reports in found.items()}, commits
 
 
 @seeds(1, thorough=4)

@@ -120,9 +120,9 @@ async def test_directly_connected_agent_need_not_sign_frames(controller: Control
 
 
 def altered_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
-    said = sign_frame(report_of("v1"), token)
-    said.frame = report_of("v9").SerializeToString()
-    return nodelink_pb2.ConnectRequest(signed=said)
+    frame = sign_frame(report_of("v1"), token)
+    frame.frame = report_of("v9").SerializeToString()
+    return nodelink_pb2.ConnectRequest(signed=frame)
 
 
 def forged_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
@@ -138,9 +138,9 @@ def after_a_gap(token: bytes) -> nodelink_pb2.ConnectRequest:
 
 
 def renumbered_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
-    said = after_a_gap(token)
-    said.signed.number = 1
-    return said
+    frame = after_a_gap(token)
+    frame.signed.number = 1
+    return frame
 
 
 def unsigned_frame(token: bytes) -> nodelink_pb2.ConnectRequest:

@@ -127,7 +127,7 @@ class SlowLinkHarness:
         command = await issue_command(self.served, node, action=action, ttl=duration(3_600))
 
         async def has_succeeded() -> bool:
-            return [each.state for each in await list_deliveries(self.served, command.name)] == [SUCCEEDED]
+            return [delivery.state for delivery in await list_deliveries(self.served, command.name)] == [SUCCEEDED]
 
         await self.until(has_succeeded, cut_every_s)
 
@@ -148,15 +148,15 @@ async def site_with(path: Path, place: str, speed: tuple[float, float]) -> Async
     directory = ControllerDirectory(
         path / "controller", enrollment="open", heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     )
-    async with directory.served() as served, contextlib.AsyncExitStack() as stack:
-        line = SlowMemoryLink(served.address, *speed)
-        site = SlowLinkHarness(served, path, stack, line, line.address)
+    async with directory.served() as controller, contextlib.AsyncExitStack() as stack:
+        line = SlowMemoryLink(controller.address, *speed)
+        site = SlowLinkHarness(controller, path, stack, line, line.address)
         if place == "above the relay":
             site.address = await site.start_relay(line.address)
         elif place == "below the relay":
-            site.line = SlowMemoryLink(await site.start_relay(served.address), *speed)
+            site.line = SlowMemoryLink(await site.start_relay(controller.address), *speed)
             site.address = site.line.address
-        stack.enter_context(served.replica.changes.listen(site.note_modes))
+        stack.enter_context(controller.replica.changes.listen(site.note_modes))
         yield site
 
 
@@ -177,7 +177,7 @@ async def test_large_frames_resume_across_repeated_disconnects(
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
         await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
-        new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
+        new_bytes = sum(report.ByteSize() for report in reports) + 2 * 60_000
         for digest in get_inventory_chunk_digests(inventory):
             new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
         assert site.line.calls > 1

@@ -34,11 +34,11 @@ def report(sequence: int, version: str = "") -> bytes:
 class Sender:
     """An honest agent's chunks of `count` reports, `each` a chunk, from `first`."""
 
-    def __init__(self, count: int = 6, each: int = 2, first: int = 1) -> None:
+    def __init__(self, count: int = 6, reports_per_chunk: int = 2, first: int = 1) -> None:
         self.chunks: list[nodelink_pb2.ReplayChunk] = []
         head = chain_start("n1", "s1", first)
-        for at in range(first, first + count, each):
-            raws = [report(number) for number in range(at, min(at + each, first + count))]
+        for at in range(first, first + count, reports_per_chunk):
+            raws = [report(number) for number in range(at, min(at + reports_per_chunk, first + count))]
             for raw in raws:
                 head = chain_next(head, raw)
             chunk = nodelink_pb2.ReplayChunk(

@@ -243,8 +243,8 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(con
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
-        asked = TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
-        entered = apply_transition(held, asked, proposal.wall_ms)
+        request = TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
+        entered = apply_transition(held, request, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
     await controller.submit(release)

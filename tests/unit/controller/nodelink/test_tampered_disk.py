@@ -50,6 +50,6 @@ def test_intact_backlog_is_accepted_and_tampering_is_detected(tmp_path: Path) ->
     gone = REPORTS - 1
     with contextlib.closing(sqlite3.connect(tmp_path / "agent.db")) as database, database:
         database.execute("DELETE FROM report WHERE sequence = ?", (gone,))
-    with pytest.raises(BacklogViolation, match=f"out of sequence: expected {gone},") as refused:
+    with pytest.raises(BacklogViolation, match=f"out of sequence: expected {gone},") as exc_info:
         replay_backlog(tmp_path)
-    assert refused.value.reason == "SEQUENCE_BROKEN"
+    assert exc_info.value.reason == "SEQUENCE_BROKEN"

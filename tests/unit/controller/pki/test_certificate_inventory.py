@@ -62,13 +62,13 @@ async def test_inventory_includes_own_ca_and_connected_client_certificates(certi
         for files in (newer, older, person):
             client = authenticator.authenticate_pem(to_pem([files.read().leaf]))
             await calls.enter_async_context(authenticator.track(client))
-        found = {each.subject: each for each in held.current()}
+        found = {item.subject: item for item in held.current()}
     assert set(found) == {
         f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
         "roots/global", "nodes/n1",
     }  # fmt: skip
     assert found["nodes/n1"].not_after - utc_now() > timedelta(hours=8)
-    assert "nodes/n1" not in {each.subject for each in held.current()}
+    assert "nodes/n1" not in {item.subject for item in held.current()}
 
 
 def test_unwritable_directory_is_reported_before_renewal_is_due(

@@ -58,13 +58,13 @@ def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None
 
 async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_path: Path) -> None:
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root()
-        zone = await federation.start_below(top, "zone-control", "zone")
+        root = await federation.start_root()
+        zone = await federation.start_below(root, "zone-control", "zone")
         new = Ed25519Signer.generate()
-        chain = await federation.rotate_root(top, new)
-        await zone.receive_from(top)
+        chain = await federation.rotate_root(root, new)
+        await zone.receive_from(root)
         path = chain_file(tmp_path, chain)
-        for controller in (zone, top):
+        for controller in (zone, root):
             await controller.stop()
             give(controller, new, "")
             with pytest.raises(ConfigError, match=r"trust\.root_chain"):
@@ -79,24 +79,24 @@ async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_p
 
 async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: Path) -> None:
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root()
-        await federation.rotate_root(top, Ed25519Signer.generate())
-        named = top.state.keys.roots.genesis_hash
+        root = await federation.start_root()
+        await federation.rotate_root(root, Ed25519Signer.generate())
+        named = root.state.keys.roots.genesis_hash
         fork = sign_succession([], named, federation.root, Ed25519Signer.generate())
-        await top.stop()
-        give(top, federation.root, chain_file(tmp_path, [fork]))
+        await root.stop()
+        give(root, federation.root, chain_file(tmp_path, [fork]))
         with pytest.raises(ConfigError, match="conflicts with the root keys in the event log"):
-            await top.start()
+            await root.start()
 
 
 async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(tmp_path: Path) -> None:
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root()
+        root = await federation.start_root()
         new = Ed25519Signer.generate()
-        path = chain_file(tmp_path, await federation.rotate_root(top, new))
-        zone = federation.add("zone-control", "zone", top.name)
+        path = chain_file(tmp_path, await federation.rotate_root(root, new))
+        zone = federation.add("zone-control", "zone", root.name)
         give(zone, new, path)
         await zone.start()
-        await top.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
-        await zone.receive_from(top)
+        await root.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
+        await zone.receive_from(root)
         await until(lambda: zone.state.authority.get_path("zone") == ("global", "zone"))

@@ -131,13 +131,13 @@ class RandomFleet:
         self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
 
     def _spec(self) -> tuple[Aspect, Any]:
-        chance = self.chance
-        tags = [tag for tag in TAGS if chance.random() < 0.4]
-        labels = {"site": chance.choice(["s1", "s2"])} if chance.random() < 0.5 else {}
-        kind: Any = chance.randrange(6)
+        rng = self.chance
+        tags = [tag for tag in TAGS if rng.random() < 0.4]
+        labels = {"site": rng.choice(["s1", "s2"])} if rng.random() < 0.5 else {}
+        kind: Any = rng.randrange(6)
         return NODE_SPEC, node_pb2.NodeSpec(
             kind=kind,
-            region=chance.choice(REGIONS),
+            region=rng.choice(REGIONS),
             tags=tags,
             labels=labels,
             component_type=("", "app", "agent")[kind % 3],
@@ -170,7 +170,7 @@ class RandomFleet:
             content = self.controller.now_ms % 5
             body.components[-1].digest = ("", *DIGESTS, *DIGESTS)[content]
             body.components[-1].damage = "a file is missing" if self.controller.now_ms % 7 == 0 else ""
-        body.components.sort(key=lambda each: each.name)
+        body.components.sort(key=lambda named: named.name)
         return ACTUAL_STATE, body
 
     def _link(self) -> tuple[Aspect, Any]:
@@ -208,26 +208,26 @@ class RandomFleet:
         self.controller.submit(decide)
 
     def change_policy(self) -> None:
-        chance = self.chance
+        rng = self.chance
         spec = policy_pb2.PolicySpec(
-            version=chance.choice(["v1", "v2"]),
-            components=app(chance.choice(VERSIONS)),
-            enforced=chance.random() < 0.3,
-            tags=[chance.choice(TAGS)] if chance.random() < 0.3 else [],
+            version=rng.choice(["v1", "v2"]),
+            components=app(rng.choice(VERSIONS)),
+            enforced=rng.random() < 0.3,
+            tags=[rng.choice(TAGS)] if rng.random() < 0.3 else [],
         )
-        if chance.random() < 0.5:
-            spec.components["app"].configuration.update({"a": chance.randrange(3)})
-        if chance.random() < 0.3:
+        if rng.random() < 0.5:
+            spec.components["app"].configuration.update({"a": rng.randrange(3)})
+        if rng.random() < 0.3:
             spec.value_limits.add(value="gateway.certificate_end").min_time_left.seconds = 600
             spec.value_limits.add(value="gateway.peers", min=2)
-        if chance.random() < 0.5:
-            spec.components["agent"].target_version = chance.choice(VERSIONS[1:])
+        if rng.random() < 0.5:
+            spec.components["agent"].target_version = rng.choice(VERSIONS[1:])
         if self.controller.now_ms % 3 == 0:
             spec.strategy.SetInParent()
-        domain, policy = chance.choice(DOMAINS), chance.choice(["base", "extra"])
+        domain, policy = rng.choice(DOMAINS), rng.choice(["base", "extra"])
 
         def decide(proposal: Any) -> None:
-            write_policy(proposal, domain, policy, spec if chance.random() < 0.9 else None, principal="user:a")
+            write_policy(proposal, domain, policy, spec if rng.random() < 0.9 else None, principal="user:a")
 
         self.controller.submit(decide)
 

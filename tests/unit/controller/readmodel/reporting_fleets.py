@@ -37,17 +37,17 @@ class ReportingFleet(RandomFleet):
 
     def step(self) -> None:
         """One commit of some kind."""
-        chance = self.chance
+        rng = self.chance
         if self._changes_policy_next:
             self._changes_policy_next = False
             self.change_policy()
             return
-        if not self.homes or chance.random() < 0.4:
+        if not self.homes or rng.random() < 0.4:
             super().step()
             return
-        self.controller.now_ms += chance.randrange(1, 30_000)
-        subject = chance.choice(list(self.homes))
-        kind = chance.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"])
+        self.controller.now_ms += rng.randrange(1, 30_000)
+        subject = rng.choice(list(self.homes))
+        kind = rng.choice(["report"] * 12 + ["link"] * 3 + ["attestation", "dropped", "rules", "alike"])
         if kind == "report":
             self.change_report(subject)
         elif kind == "alike":
@@ -83,22 +83,22 @@ class ReportingFleet(RandomFleet):
 
     def _change_field(self, message: Any, name: str = "") -> None:
         """Changes a field at any depth. They are taken from the contract, so new ones are tried too."""
-        chance, fields = self.chance, message.DESCRIPTOR.fields_by_name
-        field = fields[name or chance.choice(sorted(fields))]
+        rng, fields = self.chance, message.DESCRIPTOR.fields_by_name
+        field = fields[name or rng.choice(sorted(fields))]
         value, inner = getattr(message, field.name), field.message_type
-        if chance.random() < 0.15 or (inner is None and field.is_repeated):
+        if rng.random() < 0.15 or (inner is None and field.is_repeated):
             message.ClearField(field.name)
         elif inner is None:
             setattr(message, field.name, self._scalar(field))
         elif inner.name == "Timestamp":
             value.CopyFrom(self._time())
         elif inner.name == "Struct":
-            value["a"] = chance.randrange(3)
+            value["a"] = rng.randrange(3)
         elif inner.GetOptions().map_entry:
             end = datetime.fromtimestamp(self._time().seconds + 700, UTC).isoformat()
-            value.update({"peers": str(chance.randrange(4)), "certificate_end": end})
+            value.update({"peers": str(rng.randrange(4)), "certificate_end": end})
         elif field.is_repeated:
-            self._change_field(chance.choice([*value]) if value else value.add())
+            self._change_field(rng.choice([*value]) if value else value.add())
         else:
             self._change_field(value)
 
@@ -137,12 +137,12 @@ class ReportingFleet(RandomFleet):
         return DROPPED_REPORTS, observation_pb2.DroppedReports(invalid=1, last_time=self._time())
 
     def _change_rules(self) -> None:
-        chance = self.chance
-        mode: Any = chance.choice(artifact_pb2.EnforcementMode.values())
-        pinned = ["agent.program"] if chance.random() < 0.8 else []
+        rng = self.chance
+        mode: Any = rng.choice(artifact_pb2.EnforcementMode.values())
+        pinned = ["agent.program"] if rng.random() < 0.8 else []
         rules: list[tuple[Aspect, Any]] = [
             (SUPPLY_POLICY, artifact_pb2.SupplyPolicySpec(enforcement=mode)),
             *[(ATTESTATION_POLICY, attestation_pb2.AttestationPolicySpec(pinned_registers=pinned))] * 2,
         ]
-        domain, (aspect, body) = chance.choice(DOMAINS), chance.choice(rules)
+        domain, (aspect, body) = rng.choice(DOMAINS), rng.choice(rules)
         self.controller.submit(lambda p: p.write(domain, f"domains/{domain}", aspect, body, principal="user:a"))

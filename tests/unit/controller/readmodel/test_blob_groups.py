@@ -26,25 +26,25 @@ def list_chunks(inventories: Iterable[Write]) -> set[tuple[str, str]]:
 @examples(percent=25)
 @given(seed=st.integers(0, 100_000))
 def test_groups_cover_every_inventory_even_if_the_read_model_is_behind(seed: int) -> None:
-    chance, follower = random.Random(seed), Follower(controller_with_domains())
+    rng, follower = random.Random(seed), Follower(controller_with_domains())
     state, domains = follower.state, DOMAINS[:2]
 
     def change(proposal: Proposal) -> None:
-        number = chance.randrange(8)
-        domain, subject = domains[number % 2 if number else chance.randrange(2)], f"nodes/n{number}"
-        if chance.random() < 0.5:
+        number = rng.randrange(8)
+        domain, subject = domains[number % 2 if number else rng.randrange(2)], f"nodes/n{number}"
+        if rng.random() < 0.5:
             placement = PLACEMENT.message(domain=domain, epoch=1)
             proposal.write(domain, subject, PLACEMENT, placement, principal="user:a")
             proposal.write(domain, subject, EXISTENCE, EXISTENCE.message(exists=True), principal="user:a")
         inventory = INVENTORY.message()
-        if chance.random() < 0.8:
-            inventory.blobs.add(digest=chance.choice("ab")).chunks.add(digest=chance.choice("xy"))
+        if rng.random() < 0.8:
+            inventory.blobs.add(digest=rng.choice("ab")).chunks.add(digest=rng.choice("xy"))
         proposal.write(domain, subject, INVENTORY, inventory, principal="user:a")
 
     for _ in range(40):
         follower.controller.submit(change)
         follower.follow()
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             follower.settle()
         for domain in domains:
             # A node that has changed is listed again after its former group.

@@ -82,32 +82,32 @@ def test_every_column_keeps_its_value_and_type(interned: dict[str, Any]) -> None
 @examples(percent=15)
 @given(seed=st.integers(0, 100_000))
 def test_every_batch_leaves_all_rows_and_pending_nodes(seed: int) -> None:
-    table, chance = CheckpointedColumns(nodes=40), Random(seed)
+    table, rng = CheckpointedColumns(nodes=40), Random(seed)
     for step in range(25):
-        for number in chance.sample(range(40 + step), chance.choice([0, 1, 2, 3, 20])):
+        for number in rng.sample(range(40 + step), rng.choice([0, 1, 2, 3, 20])):
             node = f"n{number}"
-            if chance.random() < 0.4:
-                table.pending[node] = chance.choice([FULL_READ, *NodeChange])
+            if rng.random() < 0.4:
+                table.pending[node] = rng.choice([FULL_READ, *NodeChange])
                 table.writer.record_modified([node])
             else:
                 table.pending.pop(node, None)
                 table.columns.put(node, NodeSummary(f"d{step}") if step % 5 else None)
-        table.columns.mark_for_read(np.array([chance.randrange(40)]))
+        table.columns.mark_for_read(np.array([rng.randrange(40)]))
         table.save()
 
         columns, pending, _ = table.load()
         assert column_contents(columns) == column_contents(table.columns)
         assert np.array_equal(columns.column("stale"), table.columns.column("stale"))
         assert pending.items() >= table.pending.items()
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             table.restart()
 
 
 def test_writes_follow_the_changes_and_the_size_follows_the_fleet() -> None:
-    nodes, chance = 10 * PAGE_ROWS, Random(1)
+    nodes, rng = 10 * PAGE_ROWS, Random(1)
     table, written_rows = CheckpointedColumns(nodes), []
     for step in range(120):
-        for number in chance.sample(range(nodes), 4):
+        for number in rng.sample(range(nodes), 4):
             table.columns.put(f"n{number}", NodeSummary("d", region=f"{step}-{number}"))
         written_rows.append(count_rows(table.save()))
         table.restart()

@@ -34,17 +34,17 @@ CUT_OFF = "edge-a2"
 @functools.cache
 def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
     """A fleet in columns and as twins, one domain of it out of reach."""
-    made = RandomFleet(seed=7, nodes=40)
+    fleet = RandomFleet(seed=7, nodes=40)
     for _ in range(500):
-        made.step()
-    made.add_hardware()
-    now_ms = made.controller.now_ms + 1000
-    live = LiveColumns(made.state, Changes(), lambda: now_ms)
+        fleet.step()
+    fleet.add_hardware()
+    now_ms = fleet.controller.now_ms + 1000
+    live = LiveColumns(fleet.state, Changes(), lambda: now_ms)
     live.start()
     while live.refresh_slice(1000):
         pass
     unknown = {CUT_OFF: now_ms - 5000}
-    return Snapshot(live.columns, now_ms, unknown), twins(made.state, now_ms, unknown)
+    return Snapshot(live.columns, now_ms, unknown), twins(fleet.state, now_ms, unknown)
 
 
 def by_columns(text: str) -> set[str]:
@@ -90,9 +90,9 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
     reported, declared = node.actual_state.components, node.desired_state.components
     viewed = find_primary_component(node.spec.component_type, node.actual_state, declared)
     if path == "actual_state.components.name":
-        return [each.name for each in reported]
+        return [component.name for component in reported]
     if path == "actual_state.components.config_hash":
-        return next((each.config_hash for each in reported if each.name == viewed), "")
+        return next((component.config_hash for component in reported if component.name == viewed), "")
     if path == "desired_state.components.target_version":
         return declared[viewed].target_version if viewed in declared else ""
     if path == "unknown":
@@ -253,11 +253,11 @@ def _rest(kind: FieldType, field: Any) -> st.SearchStrategy[str]:
             return st.one_of(of(SIGNS, st.sampled_from(["0", "0.25", "1", "2.5", "5", "-1"])), st.just(":*"))
         case FieldType.TIME:
             held = [value_of(field.path, node) for node in nodes.values()]
-            times = [each.ToJsonString() for each in held if each is not None] or ["2026-01-01T00:00:00Z"]
+            times = [moment.ToJsonString() for moment in held if moment is not None] or ["2026-01-01T00:00:00Z"]
             return st.one_of(of(SIGNS, st.sampled_from(times)), st.just(":*"))
         case FieldType.DURATION:
             held = [value_of(field.path, node) for node in nodes.values()]
-            ages = [f"{each.ToMilliseconds() / 1000}s" for each in held if each is not None]
+            ages = [f"{entry.ToMilliseconds() / 1000}s" for entry in held if entry is not None]
             return st.one_of(of(SIGNS, st.sampled_from([*ages, "0s"])), st.just(":*"))
         case FieldType.VERSION:
             versions = ["1.4.6", "1.4.7", "1.5", "v1.5.0-rc.1", "souverix-rempart-1.4.7", "other-1.4.7", "v2"]
@@ -312,13 +312,13 @@ def test_filtering_by_any_twin_value_finds_the_matching_twins(name: str) -> None
     field, (_, nodes) = BY_NAME[name], fleet()
     values = [v for node in nodes.values() if (v := value_of(field.path, node)) is not None]
     if field.type is FieldType.ENUM:
-        values = [field.descriptor.enum_type.values_by_number[each].name for each in values]
+        values = [field.descriptor.enum_type.values_by_number[value].name for value in values]
     elif field.type is FieldType.DURATION:
-        values = [each.ToJsonString() for each in values]
+        values = [value.ToJsonString() for value in values]
     elif field.type is FieldType.TAGS:
-        values = [word for each in values for word in each]
+        values = [word for value in values for word in value]
     assert len(set(values)) > 1
-    for text in {f'{name}:"{each}"' for each in values} | {f"{name}:*"}:
+    for text in {f'{name}:"{value}"' for value in values} | {f"{name}:*"}:
         assert by_columns(text) == by_interpreter(text), text
 
 
@@ -350,7 +350,7 @@ def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str)
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected_text"),
     [
         ("colour = red", "position 1: unknown field 'colour'; valid fields are "),
         ("a=1", "valid fields are attestation, attested_until, battery, compliance, "),
@@ -372,10 +372,10 @@ def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str)
         ("spec.colour = 1", "unknown field"),
     ],
 )
-def test_errors_report_the_position_and_expected_input(text: str, told: str) -> None:
-    with pytest.raises(InvalidWrite) as caught:
+def test_errors_report_the_position_and_expected_input(text: str, expected_text: str) -> None:
+    with pytest.raises(InvalidWrite) as exc_info:
         compile_filter(text)
-    assert told in str(caught.value)
+    assert expected_text in str(exc_info.value)
 
 
 @pytest.mark.parametrize(

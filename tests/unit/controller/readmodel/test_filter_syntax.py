@@ -104,10 +104,10 @@ def test_errors_report_the_position_and_expected_input(text: str, position: int,
         # A word alone and a group: no function is known, and no field without a comparison either.
         assert shape(parse_filter(text)) == "(f & a)"
         return
-    with pytest.raises(InvalidWrite, match=rf"invalid filter at position {position}: ") as caught:
+    with pytest.raises(InvalidWrite, match=rf"invalid filter at position {position}: ") as exc_info:
         parse_filter(text)
-    assert expected in str(caught.value)
-    assert caught.value.metadata["field"] == "filter"
+    assert expected in str(exc_info.value)
+    assert exc_info.value.metadata["field"] == "filter"
 
 
 def test_length_term_count_and_depth_are_limited() -> None:

@@ -43,7 +43,7 @@ def everything(at: Snapshot) -> Mask:
 
 async def test_nodes_are_grouped_by_value_with_the_largest_group_first(at: Snapshot) -> None:
     sums = await Grouping("region").count_groups(at, everything(at), 10)
-    assert [(each.value, each.counts) for each in sums.groups] == [
+    assert [(group.value, group.counts) for group in sums.groups] == [
         ("", GroupCounts(nodes=2, drifting=1, not_live=1)),
         ("north", GroupCounts(nodes=2, drifting=1, not_live=0)),
         ("south east", GroupCounts(nodes=1, drifting=0, not_live=1)),
@@ -54,13 +54,13 @@ async def test_nodes_are_grouped_by_value_with_the_largest_group_first(at: Snaps
 
 async def test_groups_beyond_the_limit_are_counted_together(at: Snapshot) -> None:
     sums = await Grouping("domain").count_groups(at, everything(at), 1)
-    assert [each.value for each in sums.groups] == ["a"]
+    assert [group.value for group in sums.groups] == ["a"]
     assert sums.other == GroupCounts(nodes=2, drifting=1, not_live=1)
 
 
 async def test_only_matching_nodes_are_counted(at: Snapshot) -> None:
     sums = await Grouping("mode").count_groups(at, at.columns.in_domains({"b"}), 10)
-    assert [(each.value, each.counts.nodes) for each in sums.groups] == [("", 1)]
+    assert [(group.value, group.counts.nodes) for group in sums.groups] == [("", 1)]
     nobody = await Grouping("mode").count_groups(at, at.columns.in_domains({"nowhere"}), 10)
     assert (nobody.groups, nobody.total) == ([], GroupCounts())
 
@@ -74,9 +74,9 @@ async def test_only_matching_nodes_are_counted(at: Snapshot) -> None:
 async def test_the_filter_of_a_group_selects_its_nodes(at: Snapshot, field: str) -> None:
     sums = await Grouping(field).count_groups(at, everything(at), 10)
     assert sums.groups
-    for each in sums.groups:
-        found = compile_filter(each.condition)(at, ALL_ROWS) & everything(at)
-        assert np.count_nonzero(found) == each.counts.nodes, each.condition
+    for group in sums.groups:
+        found = compile_filter(group.condition)(at, ALL_ROWS) & everything(at)
+        assert np.count_nonzero(found) == group.counts.nodes, group.condition
 
 
 @pytest.mark.parametrize(

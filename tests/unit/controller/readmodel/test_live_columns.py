@@ -94,8 +94,8 @@ def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
     for _ in range(200):
         followed.step()
     followed.settle()
-    told: list[AppliedCommit] = []
-    with followed.changes.listen(told.append, include_computed=True):
+    commits: list[AppliedCommit] = []
+    with followed.changes.listen(commits.append, include_computed=True):
         before = column_contents(followed.live.columns)
         followed.fleet.change_policy()
         applied = followed.fleet.controller.last_applied
@@ -105,7 +105,7 @@ def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
 
     after = column_contents(followed.live.columns)
     changed = {f"nodes/{node_id}" for node_id in after if after[node_id] != before[node_id]}
-    assert {key.subject for each in told for key in each.keys if each is not applied} == changed
+    assert {key.subject for commit in commits for key in commit.keys if commit is not applied} == changed
 
 
 def test_only_normal_step_progress_skips_rereading_the_node() -> None:

@@ -77,11 +77,11 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     write(EXISTENCE, facts_pb2.Existence(exists=True))
     write(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
     write(ACTUAL_STATE, report())
-    told: list[NodeChange] = []
+    changes: list[NodeChange] = []
     with (
         patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as read,
-        follower.live.listen(lambda _, change: told.append(change)),
+        follower.live.listen(lambda _, change: changes.append(change)),
     ):
         write(aspect, body)
-    assert (told, read.call_count) == ([change], reads)
+    assert (changes, read.call_count) == ([change], reads)
     assert abs(follower.live.columns.column("clock_ahead_s")[0]) < MAX_AHEAD_S

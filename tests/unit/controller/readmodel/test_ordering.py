@@ -22,20 +22,20 @@ BY_PRECEDENCE = ("", "odd", "1.4.9-rc.1", "1.4.9", "1.4.10", "2.0")
 
 
 def columns(seed: int, nodes: int) -> tuple[NodeColumns, dict[str, NodeSummary]]:
-    chance = Random(seed)
+    rng = Random(seed)
     held = {}
-    made = NodeColumns()
-    for number in chance.sample(range(1000), nodes):
+    columns = NodeColumns()
+    for number in rng.sample(range(1000), nodes):
         summary = NodeSummary(
             domain="d",
-            drift_score=float(chance.randrange(3)),
-            release=(to_component_versions({"app": chance.choice(VERSIONS)}, "app"), (), ""),
-            region=chance.choice(["", "a", "b"]),
-            unchanged_until_ms=chance.choice([0, 1000, 2000, PRESENT_MS]),
+            drift_score=float(rng.randrange(3)),
+            release=(to_component_versions({"app": rng.choice(VERSIONS)}, "app"), (), ""),
+            region=rng.choice(["", "a", "b"]),
+            unchanged_until_ms=rng.choice([0, 1000, 2000, PRESENT_MS]),
         )
         held[f"n{number}"] = summary
-        made.put(f"n{number}", summary)
-    return made, held
+        columns.put(f"n{number}", summary)
+    return columns, held
 
 
 KEYS = {
@@ -99,7 +99,7 @@ def test_cursor_survives_deletion_of_its_row_and_insertions() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected_text"),
     [
         ("colour", "'colour' is not a sortable field"),
         ("tags", "'tags' is not a sortable field"),
@@ -109,17 +109,17 @@ def test_cursor_survives_deletion_of_its_row_and_insertions() -> None:
         ("x" * 600, "longer than 512 bytes"),
     ],
 )
-def test_invalid_orders_are_rejected(text: str, told: str) -> None:
-    with pytest.raises(InvalidWrite, match=told):
+def test_invalid_orders_are_rejected(text: str, expected_text: str) -> None:
+    with pytest.raises(InvalidWrite, match=expected_text):
         parse_order(text)
 
 
 @pytest.mark.parametrize(
-    "told", ["", "{}", "[]", '["a"]', "[1]", '["x", "a"]', '[1e999, "a"]', '[1, "\\ud800"]', "[1, 2]"]
+    "cursor", ["", "{}", "[]", '["a"]', "[1]", '["x", "a"]', '[1e999, "a"]', '[1, "\\ud800"]', "[1, 2]"]
 )
-def test_cursor_from_another_order_is_rejected(told: str) -> None:
+def test_cursor_from_another_order_is_rejected(cursor: str) -> None:
     with pytest.raises(InvalidWrite, match="page_token"):
-        read_cursor(told, parse_order("score"))
+        read_cursor(cursor, parse_order("score"))
 
 
 def test_deeply_nested_cursor_is_rejected() -> None:

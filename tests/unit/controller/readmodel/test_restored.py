@@ -141,19 +141,19 @@ def test_restored_columns_match_a_rebuild_from_the_log(
     assert not warning.called, "a row was taken for wrong"
 
 
-async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
+async def _live_and_die(fleet: RandomFleet, rng: Random, path: Path) -> None:
     for _ in range(3):
         life = ReplicaInstance(path, fleet.controller)
         await life.begin()
-        for _ in range(chance.randrange(60)):
+        for _ in range(rng.randrange(60)):
             fleet.step()
             life.follow()
-            if chance.random() < 0.3:
-                life.live.refresh_slice(chance.randrange(1, 8))
-            if chance.random() < 0.1:
+            if rng.random() < 0.3:
+                life.live.refresh_slice(rng.randrange(1, 8))
+            if rng.random() < 0.1:
                 await life.write()
-        path = await (life.break_off() if chance.random() < 0.7 else life.end())
-        for _ in range(chance.randrange(20)):
+        path = await (life.break_off() if rng.random() < 0.7 else life.end())
+        for _ in range(rng.randrange(20)):
             fleet.step()
     last = ReplicaInstance(path, fleet.controller)
     await last.begin()
@@ -175,23 +175,23 @@ def test_replicas_that_start_from_each_other_match_a_full_replay(
     asyncio.run(_take_turns(fleet_type(seed, nodes=10), Random(seed), paths))
 
 
-async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> None:
+async def _take_turns(fleet: RandomFleet, rng: Random, paths: list[Path]) -> None:
     """Each replica starts from the running one, whose first transfer has a flipped bit, and then takes over."""
 
     def flip_bit(data: bytes) -> bytes:
         damaged = bytearray(data)
-        damaged[chance.randrange(PAGE_BYTES, len(data))] ^= 1 << chance.randrange(8)
+        damaged[rng.randrange(PAGE_BYTES, len(data))] ^= 1 << rng.randrange(8)
         return bytes(damaged)
 
     running = ReplicaInstance(paths[0], fleet.controller)
     await running.begin()
     for path in (paths[1], *paths):
-        for _ in range(chance.randrange(50)):
+        for _ in range(rng.randrange(50)):
             fleet.step()
             running.follow()
-            if chance.random() < 0.3:
-                running.live.refresh_slice(chance.randrange(1, 8))
-            if chance.random() < 0.1:
+            if rng.random() < 0.3:
+                running.live.refresh_slice(rng.randrange(1, 8))
+            if rng.random() < 0.1:
                 await running.write()
         stored_offset = running.store.durable_to
         starting = ReplicaInstance(path, fleet.controller)

@@ -19,14 +19,14 @@ GROUPS = ([*DOMAINS], [2, 3, 5, 7, 11], [4, 6, 8, 9], [1, 2, 3])
 VERSIONS = ("", "1.4.7", "1.5.0")
 
 
-def node(chance: random.Random, domain: int) -> NodeSummary:
+def node(rng: random.Random, domain: int) -> NodeSummary:
     return NodeSummary(
         domain=str(domain),
-        mode=chance.randrange(8),
-        release=(to_component_versions({"app": chance.choice(VERSIONS)}, "app"), (), ""),
-        drift_score=chance.choice((0.0, 0.5, 2.0)),
-        lifecycle_state=chance.choice(("ACTIVE", "RETIRED")),
-        governing_policy=chance.choice(VERSIONS),
+        mode=rng.randrange(8),
+        release=(to_component_versions({"app": rng.choice(VERSIONS)}, "app"), (), ""),
+        drift_score=rng.choice((0.0, 0.5, 2.0)),
+        lifecycle_state=rng.choice(("ACTIVE", "RETIRED")),
+        governing_policy=rng.choice(VERSIONS),
     )
 
 
@@ -38,44 +38,45 @@ def added_up(totals: Totals, group: list[int]) -> Any:
     """The sums of a group, from those of its domains one by one."""
     alone = [totals.aggregate([domain]) for domain in group]
     return (
-        sum(each.nodes for each in alone),
-        [sum(counts) for counts in zip(*(each.counts_by("mode") for each in alone), strict=True)],
-        {n: sum((each.distributions[n] for each in alone), Counter()) for n in DISTRIBUTIONS},
+        sum(totals.nodes for totals in alone),
+        [sum(counts) for counts in zip(*(totals.counts_by("mode") for totals in alone), strict=True)],
+        {n: sum((totals.distributions[n] for totals in alone), Counter()) for n in DISTRIBUTIONS},
     )
 
 
 @seeds(2, thorough=5)
 def test_group_equals_the_sum_of_its_domains_after_every_change(seed: int) -> None:
-    chance, totals = random.Random(seed), Totals()
+    rng, totals = random.Random(seed), Totals()
     held: list[tuple[int, NodeSummary]] = []
     for step in range(400):
-        if held and chance.random() < 0.4:
-            domain, gone = held.pop(chance.randrange(len(held)))
+        if held and rng.random() < 0.4:
+            domain, gone = held.pop(rng.randrange(len(held)))
             totals.count(domain, gone, -1)
         elif step % 20 == 19:
-            count_many(totals, held, chance)
+            count_many(totals, held, rng)
         else:
-            domain = chance.choice(DOMAINS)
-            held.append((domain, node(chance, domain)))
+            domain = rng.choice(DOMAINS)
+            held.append((domain, node(rng, domain)))
             totals.count(*held[-1], 1)
-        group = chance.choice(GROUPS)
+        group = rng.choice(GROUPS)
         assert comparable_totals(totals.aggregate(group)) == added_up(totals, group)
 
 
-def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: random.Random) -> None:
+def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], rng: random.Random) -> None:
     """Has many nodes run another version and drift, as a new policy does."""
     changed = [
-        each._replace(drift_score=1.0, governing_policy="1.6.0") if chance.random() < 0.5 else each for _, each in held
+        summary._replace(drift_score=1.0, governing_policy="1.6.0") if rng.random() < 0.5 else summary
+        for _, summary in held
     ]
     domains = np.array([domain for domain, _ in held], np.int32)
     spelled = {"governing_policy": (*VERSIONS, "1.6.0")}
-    for by, nodes in ((-1, [each for _, each in held]), (1, changed)):
+    for by, nodes in ((-1, [summary for _, summary in held]), (1, changed)):
         values = {
-            "drift_score": np.array([each.drift_score for each in nodes]),
-            "governing_policy": np.array([spelled["governing_policy"].index(each.governing_policy) for each in nodes]),
+            "drift_score": np.array([node.drift_score for node in nodes]),
+            "governing_policy": np.array([spelled["governing_policy"].index(node.governing_policy) for node in nodes]),
         }
         totals.count_many(domains, values, spelled, by, count_nodes=False)
-    held[:] = [(domain, each) for (domain, _), each in zip(held, changed, strict=True)]
+    held[:] = [(domain, summary) for (domain, _), summary in zip(held, changed, strict=True)]
 
 
 def test_groups_from_a_different_tree_are_dropped() -> None:

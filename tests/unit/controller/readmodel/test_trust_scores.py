@@ -78,9 +78,9 @@ class TrustHarness:
         snapshot = Snapshot(self.follower.live.columns, now_ms, cut)
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
-        self.bases = {each.name: enum_field_name(each, "basis") for each in trust.steps}
+        self.bases = {step.name: enum_field_name(step, "basis") for step in trust.steps}
         assert build_trust_message(snapshot.trust_concerns(ALL_ROWS).item()).reasons == trust.reasons
-        return trust.trust_score, [each.reason for each in trust.reasons]
+        return trust.trust_score, [reason.reason for reason in trust.reasons]
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def test_a_node_cannot_replace_its_first_hardware() -> None:
         previous = inventory
     check = check_hardware(node_pb2.NodeSpec(), inventory)
     assert check.state == supply_chain_pb2.HARDWARE_STATE_DIFFERENT
-    assert [(each.expected, each.reported) for each in check.differences] == [("S-1", "S-2")]
+    assert [(difference.expected, difference.reported) for difference in check.differences] == [("S-1", "S-2")]
 
 
 def test_the_documentation_has_the_same_table() -> None:

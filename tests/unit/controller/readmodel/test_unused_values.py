@@ -132,4 +132,4 @@ async def test_rollout_does_not_reuse_the_class_of_a_reassigned_code(
     nodes.classify(snapshot, ROWS)
     names = put_nodes(columns, 20)
     await drop_unused_values(columns)
-    assert [each.revision for each in nodes.classify(snapshot, ROWS).classes] == names
+    assert [group.revision for group in nodes.classify(snapshot, ROWS).classes] == names

@@ -23,9 +23,9 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(monkeypatch: p
     other = ManualFollower(added)
     assert (await other.ask()).has_gap
     for digests, has_gap in (("ab", False), ("cde", True), ("f", False)):
-        added.add(Item(digest=each) for each in digests)
+        added.add(Item(digest=digest) for digest in digests)
         reply = await other.ask()
-        assert ("".join(each.digest for each in reply.items), reply.has_gap) == (digests[-2:], has_gap)
+        assert ("".join(item.digest for item in reply.items), reply.has_gap) == (digests[-2:], has_gap)
 
 
 async def test_write_waits_for_one_copy_and_reports_the_slower_replica() -> None:

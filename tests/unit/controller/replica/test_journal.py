@@ -84,8 +84,8 @@ class JournalHarness:
         return await self.journal.submit(lambda p: put(p, number, version))
 
     def version(self, number: int) -> str | None:
-        held = self.state.winner(policy_key(number))
-        return str(held.body().version) if held is not None else None
+        winner = self.state.winner(policy_key(number))
+        return str(winner.body().version) if winner is not None else None
 
     async def holding(self) -> None:
         """From now on appends wait; one is under way when this returns."""
@@ -103,15 +103,15 @@ def put(proposal: Proposal, number: int, version: str = "v1") -> int:
 async def bench(tmp_path: Path) -> AsyncIterator[JournalHarness]:
     log = GatedLog(tmp_path / "log.sqlite")
     await log.open(bytes(16))
-    made = JournalHarness(log, await log.campaign("r1", 5))
-    await made.start()
-    yield made
+    harness = JournalHarness(log, await log.campaign("r1", 5))
+    await harness.start()
+    yield harness
     log.gate.set()
-    await made.journal.close()
-    made.under_way.cancel()
-    await asyncio.gather(made.under_way, return_exceptions=True)
+    await harness.journal.close()
+    harness.under_way.cancel()
+    await asyncio.gather(harness.under_way, return_exceptions=True)
     with contextlib.suppress(LogError):
-        await made.lease.release()
+        await harness.lease.release()
     await log.close()
 
 
@@ -230,8 +230,8 @@ async def test_request_sees_earlier_drafts(bench: JournalHarness) -> None:
     first = asyncio.ensure_future(bench.write(1, "v1"))
 
     def see(proposal: Proposal) -> str:
-        held = proposal.winner(policy_key(1))
-        return str(held.body().version) if held else "nothing"
+        winner = proposal.winner(policy_key(1))
+        return str(winner.body().version) if winner else "nothing"
 
     seen = asyncio.ensure_future(bench.journal.submit(see))
     await asyncio.sleep(0)

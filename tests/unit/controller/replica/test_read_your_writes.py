@@ -66,9 +66,9 @@ async def test_delayed_events_are_reported_as_in_transit(lagging_root: LaggingRo
     for number in (write.sequence, write.sequence + 1):
         response.results.add(receipt=receipt_of(lagging_root.region, number))
 
-    told = await lagging_root.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
+    encoded = await lagging_root.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
 
-    results = node_pb2.BatchCreateNodesResponse.FromString(told).results
+    results = node_pb2.BatchCreateNodesResponse.FromString(encoded).results
     assert [result.receipt.arrival_pending for result in results] == [True, True]
 
 

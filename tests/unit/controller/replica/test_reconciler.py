@@ -28,8 +28,8 @@ TOO_MUCH = ["x" * 200 * 1024] * 6
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 class Copier(Reconciler[str]):

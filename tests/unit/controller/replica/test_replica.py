@@ -84,8 +84,8 @@ class RunningReplica:
         return committed.value.sequence
 
     def version(self) -> str | None:
-        held = self.replica.state.winner(Key("edge-a1", "policies/p1", POLICY))
-        return str(held.body().version) if held is not None else None
+        winner = self.replica.state.winner(Key("edge-a1", "policies/p1", POLICY))
+        return str(winner.body().version) if winner is not None else None
 
 
 Make = Callable[[str], RunningReplica]

@@ -58,19 +58,19 @@ async def run_retention(retained: ArchivePruner, days: int) -> None:
 async def test_superseded_reports_are_pruned(leader: CompactingReplica) -> None:
     before = await fill_archive(leader, 150)
     assert len(before) >= 3
-    held = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
+    winner = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
     files = [leader.log.directory.segment_path(segment) for segment in before]
     size = sum(file.stat().st_size for file in files)
 
     assert not await archive_pruner(leader).prune_next(wall_clock_ms())
     assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
 
-    [shortened] = [each for each in leader.log.segments if each.level]
+    [shortened] = [segment for segment in leader.log.segments if segment.level]
     assert (shortened.first, shortened.end) == (before[0].first, before[2].end)
     assert not any(file.exists() for file in files[:3])
-    assert sum(leader.log.directory.disk_usage_bytes([each]) for each in leader.log.segments) < size
+    assert sum(leader.log.directory.disk_usage_bytes([segment]) for segment in leader.log.segments) < size
     assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
-    assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
+    assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == winner
 
 
 async def test_replica_that_lost_its_store_replays_a_pruned_log(leader: CompactingReplica, tmp_path: Path) -> None:
@@ -200,7 +200,7 @@ async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(leader: Co
 async def test_corrupt_pruned_segment_is_reported(leader: CompactingReplica) -> None:
     await fill_archive(leader, 150)
     assert await archive_pruner(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
-    [shortened] = [each for each in leader.log.segments if each.level]
+    [shortened] = [segment for segment in leader.log.segments if segment.level]
     path = leader.log.directory.segment_path(shortened)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
@@ -295,7 +295,7 @@ async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(
     await fill_archive(leader, 150)
     log = leader.log
     for count in (1, 1, 2):
-        names = [file_name(each) for each in log.segments[:count]]
+        names = [file_name(segment) for segment in log.segments[:count]]
         run_job(PruningJob(str(log.directory.path), names, [], {}))
         await log.delete_replaced_segments()
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
@@ -414,8 +414,8 @@ async def test_lifting_a_hold_frees_its_events_in_pruned_segments(
     await lifted.run_once(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
     freed = list(leader.log.segments)
     assert (
-        sum(each.commit_bytes for each in freed if each.end <= before[2].end)
-        < sum(each.commit_bytes for each in before[:3]) / 2
+        sum(segment.commit_bytes for segment in freed if segment.end <= before[2].end)
+        < sum(segment.commit_bytes for segment in before[:3]) / 2
     )
     await run_retention(archive_pruner(leader), days)
     assert leader.log.segments == freed

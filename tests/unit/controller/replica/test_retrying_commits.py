@@ -17,10 +17,10 @@ async def test_a_task_waits_only_for_a_key_whose_grant_can_still_arrive(monkeypa
     monkeypatch.setattr(retrying_commits, "KEY_RETRY_S", 0)
     task = mock.AsyncMock(side_effect=map(signing_blocked_error, (KEY_UNKNOWN, KEY_SUPERSEDED)))
 
-    with pytest.RaisesGroup(SigningKeyNotActive) as caught:
+    with pytest.RaisesGroup(SigningKeyNotActive) as exc_info:
         await retrying_commits.run_with_retries(task, mock.Mock(), asyncio.Event())
 
-    [error] = caught.value.exceptions
+    [error] = exc_info.value.exceptions
     assert isinstance(error, SigningKeyNotActive)
     assert error.metadata["why"] == KEY_SUPERSEDED
 

@@ -41,9 +41,9 @@ async def test_zone_configured_with_a_different_parent_does_not_start(tree: Cont
     [problem] = position_problems(zone.config)
     assert "Set [parent] back to a-control and its addresses" in problem
     assert CURE in problem
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         await zone.start()
-    assert str(refused.value) == problem
+    assert str(exc_info.value) == problem
 
     await zone.stop()
     zone.config = before

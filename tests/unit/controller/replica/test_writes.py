@@ -156,12 +156,12 @@ class WriteHarness:
 async def bench(tmp_path: Path) -> AsyncIterator[WriteHarness]:
     log = GatedLog(tmp_path / "log.sqlite")
     await log.open(bytes(16))
-    made = WriteHarness(log)
-    await made.start()
-    yield made
+    harness = WriteHarness(log)
+    await harness.start()
+    yield harness
     log.gate.set()
-    if made.journal is not None:
-        await made.journal.close()
+    if harness.journal is not None:
+        await harness.journal.close()
     await log.close()
 
 
@@ -295,9 +295,9 @@ async def test_two_principals_may_use_one_request_id(bench: WriteHarness) -> Non
 @pytest.mark.parametrize("policy", ["p2", "p", "p11"])
 async def test_request_id_reused_for_a_different_request_is_rejected(bench: WriteHarness, policy: str) -> None:
     await bench.receipt(bench.call(request_id="r1"))
-    with pytest.raises(RequestIdReused) as refused:
+    with pytest.raises(RequestIdReused) as exc_info:
         await bench.writer.execute(bench.call(policy=policy, request_id="r1"))
-    assert refused.value.metadata == {"request_id": "r1"}
+    assert exc_info.value.metadata == {"request_id": "r1"}
 
 
 async def test_writes_without_a_request_id_are_never_deduplicated(bench: WriteHarness) -> None:
@@ -384,9 +384,9 @@ def set_a_version(context: WriteContext) -> None:
 async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: WriteHarness) -> None:
     """The writer's own flags count, not those of the domain in which it writes."""
     assert bench.state.authority.records["edge-a1"].autonomy.can_deploy_versions
-    with pytest.raises(AuthorityError) as refused:
+    with pytest.raises(AuthorityError) as exc_info:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
-    assert refused.value.metadata["master_of_record"] == "edge-a1-control"
+    assert exc_info.value.metadata["master_of_record"] == "edge-a1-control"
     with pytest.raises(DomainOutOfScope):
         await bench.writer.execute(bench.call(domain="global"))
     assert bench.versions("edge-a1") == []
@@ -449,9 +449,9 @@ async def test_write_executes_under_autonomy_if_a_later_hop_is_down(bench: Write
     receipt = await bench.receipt(bench.call(domain="edge-a1", request_id="r1"))
     assert receipt.unconfirmed
     assert len(bench.link.sent) == 1
-    with pytest.raises(AuthorityError, match="is unreachable") as refused:
+    with pytest.raises(AuthorityError, match="is unreachable") as exc_info:
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
-    assert refused.value.metadata["master_of_record"] == "edge-a1-control"
+    assert exc_info.value.metadata["master_of_record"] == "edge-a1-control"
 
 
 async def test_undelivered_retry_does_not_clear_an_earlier_unknown_outcome(bench: WriteHarness) -> None:

@@ -29,34 +29,34 @@ async def start_with_rbac(tree: ControllerTree) -> None:
     await tree.start()
 
 
-async def bind_alice(place: Controller) -> None:
+async def bind_alice(controller: Controller) -> None:
     """Makes Alice domain-admin of `OURS`."""
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
     binding = access_pb2.CreateRoleBindingRequest(domain=OURS, binding_id="alice", spec=spec)
-    await place.stub.CreateRoleBinding(binding, **ADMIN)
+    await controller.stub.CreateRoleBinding(binding, **ADMIN)
 
 
-async def create_node(place: Controller, domain: str, node: str) -> None:
-    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node), **ADMIN)
+async def create_node(controller: Controller, domain: str, node: str) -> None:
+    await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node), **ADMIN)
 
 
-async def write_record(place: Controller, key: Key, body: Any) -> None:
+async def write_record(controller: Controller, key: Key, body: Any) -> None:
     """Commits a fact that no method writes, such as a report."""
-    await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
+    await controller.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
 
 
 @contextlib.asynccontextmanager
 async def serve_sibling_domains(directory: Path) -> AsyncIterator[Controller]:
     """Runs the root's controller. `OURS` has the node "own", and `THEIRS` the node "foreign" and a controller."""
     async with run_controller_tree(directory) as tree:
-        top = tree.add("global")
-        tree.add(THEIRS, "global", master=top.name)
+        root = tree.add("global")
+        tree.add(THEIRS, "global", master=root.name)
         del tree.places[THEIRS]  # It is declared, but never runs.
         await start_with_rbac(tree)
         creation = domain_pb2.CreateDomainRequest(domain_id=OURS)
         creation.spec.parent = "global"
-        await top.stub.CreateDomain(creation, **ADMIN)
-        await bind_alice(top)
-        await create_node(top, OURS, "own")
-        await create_node(top, THEIRS, "foreign")
-        yield top
+        await root.stub.CreateDomain(creation, **ADMIN)
+        await bind_alice(root)
+        await create_node(root, OURS, "own")
+        await create_node(root, THEIRS, "foreign")
+        yield root

@@ -45,8 +45,8 @@ async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = Fal
 class PartitionedZone:
     """The zone's controller `here`, and the root's controller `top`."""
 
-    def __init__(self, top: Controller, here: Controller) -> None:
-        self.top, self.here = top, here
+    def __init__(self, root: Controller, here: Controller) -> None:
+        self.top, self.here = root, here
 
     async def declare(self, key: Key, body: Any) -> None:
         """Creates a resource at the root, and lets the zone know."""
@@ -76,10 +76,10 @@ async def run_partitioned_zone(
     directory: Path, autonomy: authority_pb2.Autonomy | None = None
 ) -> AsyncIterator[PartitionedZone]:
     async with run_unlinked_federation(directory) as federation:
-        top = await federation.start_root()
-        here = await federation.start_below(top, "zone-a-control", ZONE, autonomy=autonomy)
-        await top.receive_from(here)
-        zone = PartitionedZone(top, here)
+        root = await federation.start_root()
+        here = await federation.start_below(root, "zone-a-control", ZONE, autonomy=autonomy)
+        await root.receive_from(here)
+        zone = PartitionedZone(root, here)
         for domain, role, members in (
             (ZONE, Role.OPERATOR, (OPERATOR, READER)),
             (ZONE, Role.DOMAIN_ADMIN, (ADMIN,)),
@@ -88,6 +88,6 @@ async def run_partitioned_zone(
             (ROOT, Role.FLEET_ADMIN, (FLEET_ADMIN,)),
         ):
             key = Key(domain, f"bindings/{role.label}", ROLE_BINDING)
-            await zone.declare(key, role_binding_spec(role, *(each.principal for each in members)))
-        top.replica.authorizer.enforced = here.replica.authorizer.enforced = True
+            await zone.declare(key, role_binding_spec(role, *(member.principal for member in members)))
+        root.replica.authorizer.enforced = here.replica.authorizer.enforced = True
         yield zone

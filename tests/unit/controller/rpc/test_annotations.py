@@ -181,7 +181,7 @@ def test_a_resource_is_output_only_except_for_its_declared_parts(method: str) ->
 
 def test_comments_and_annotations_agree_on_required_fields() -> None:
     contract = FileDescriptorSet.FromString((files("souverix") / "contract.binpb").read_bytes())
-    for file in (each for each in contract.file if each.package == "souverix.v1"):
+    for file in (file for file in contract.file if file.package == "souverix.v1"):
         for location in file.source_code_info.location:
             match list(location.path):
                 case [file.MESSAGE_TYPE_FIELD_NUMBER, message, DescriptorProto.FIELD_FIELD_NUMBER, index]:

@@ -117,18 +117,18 @@ ALWAYS_ALLOWED: list[Call] = [
 ]
 
 
-async def call(place: Controller, what: Call, *, dry_run: bool = True) -> Any:
+async def call(controller: Controller, what: Call, *, dry_run: bool = True) -> Any:
     module, method, fields = what
     request = getattr(import_module(f"souverix.v1.{module}_pb2"), f"{method}Request")(**fields)
     request.validate_only = dry_run
-    return await getattr(place.api, "".join(f"_{c}" if c.isupper() else c for c in method))(request, as_caller())
+    return await getattr(controller.api, "".join(f"_{c}" if c.isupper() else c for c in method))(request, as_caller())
 
 
 class Pair:
     """The root's controller `top`, and the zone's controller `here`, which cannot reach it."""
 
-    def __init__(self, top: Controller, here: Controller) -> None:
-        self.top, self.here = top, here
+    def __init__(self, root: Controller, here: Controller) -> None:
+        self.top, self.here = root, here
 
     async def declare(self, *flags: str, **fields: Any) -> None:
         record = authority_pb2.AuthorityRecord()
@@ -143,17 +143,17 @@ class Pair:
 async def pair_in(directory: Path) -> AsyncIterator[Pair]:
     async with run_unlinked_federation(directory) as federation:
         federation.features = FEATURES
-        top = await federation.start_root()
-        here = await federation.start_below(top, "zone-control", ZONE)
+        root = await federation.start_root()
+        here = await federation.start_below(root, "zone-control", ZONE)
         here.scripted.up.clear()
-        yield Pair(top, here)
+        yield Pair(root, here)
 
 
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     async with pair_in(tmp_path) as made:
-        for each in BEFORE:
-            await call(made.here, each, dry_run=False)
+        for setup_call in BEFORE:
+            await call(made.here, setup_call, dry_run=False)
         yield made
 
 
@@ -181,15 +181,15 @@ async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
 
 async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    told = describe_site(pair.here.replica, visible_roots=[]).autonomy
-    assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
+    autonomy = describe_site(pair.here.replica, visible_roots=[]).autonomy
+    assert (autonomy.can_modify_policies, autonomy.can_deploy_versions) == (True, False)
 
 
 async def test_batch_is_restricted_per_item(pair: Pair) -> None:
     await pair.declare(OPERATE)
     items = [{"domain": ZONE, "node_id": "a"}, {"domain": ZONE, "node_id": "b", "desired_state": V2}]
     reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
-    assert [each.status.metadata.get("permission") for each in reply.results] == [None, VERSIONS]
+    assert [result.status.metadata.get("permission") for result in reply.results] == [None, VERSIONS]
 
 
 @pytest.mark.parametrize("master", ["zone-control", PARENT])

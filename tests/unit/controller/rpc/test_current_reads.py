@@ -30,20 +30,20 @@ FACTS = FieldMask(paths=["id", "connectivity", "actual_state"])
 async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, ControllerTree]]:
     """The root's controller, which knows of a zone below it."""
     async with run_controller_tree(tmp_path / "tree") as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add("zone", "global")
         await tree.start()
         await until(tree["zone"].session_up, "the link")
         await tree["zone"].create_policy("zone", "p1")
-        await until(lambda: top.knows("zone", "p1"), "the zone's policy at the top")
-        yield top, tree
+        await until(lambda: root.knows("zone", "p1"), "the zone's policy at the top")
+        yield root, tree
 
 
 @pytest.fixture
 async def three_levels(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """global ── region ── zone, with a policy and a node in the zone."""
     async with run_controller_tree(tmp_path / "tree") as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add("region", "global")
         tree.add("zone", "region")
         await tree.start()
@@ -51,19 +51,19 @@ async def three_levels(tmp_path: Path) -> AsyncIterator[ControllerTree]:
         node = node_pb2.CreateNodeRequest(domain="zone", node_id="n1")
         await fleet.CreateNode(node, timeout=DEADLINE_S, metadata=PRINCIPAL)
         await tree["zone"].create_policy("zone", "p1")
-        await until(lambda: top.knows("zone", "p1"), "the zone's policy at the top")
+        await until(lambda: root.knows("zone", "p1"), "the zone's policy at the top")
         yield tree
 
 
-def policy(place: Controller, metadata: Any = CURRENT) -> Any:
+def policy(controller: Controller, metadata: Any = CURRENT) -> Any:
     """Asks for the zone's policy."""
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
-    return place.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
+    return controller.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
 
 
-def read(place: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any) -> Any:
+def read(controller: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any) -> Any:
     """Asks for the nodes of a domain."""
-    fleet: Any = Stub(place.channel)
+    fleet: Any = Stub(controller.channel)
     request = node_pb2.ListNodesRequest(domain=domain, include_subtree=subtree, **fields)
     return fleet.ListNodes(request, timeout=DEADLINE_S, metadata=metadata)
 
@@ -88,16 +88,16 @@ async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Cont
     top, tree = above
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
 
-    async def told() -> dict[str, Any]:
+    async def read_metadata() -> dict[str, Any]:
         call = top.stub.GetPolicy(request, timeout=DEADLINE_S)
         assert (await call).policy.spec.version == "v1"
         return dict(await call.initial_metadata())
 
-    assert "souverix-as-of" not in await told()
+    assert "souverix-as-of" not in await read_metadata()
     cut_s = time.time()
     await tree["zone"].stop()
     await until(lambda: "zone-control" not in top.links.children, "the end of the link")
-    as_of = datetime.fromisoformat((await told())["souverix-as-of"])
+    as_of = datetime.fromisoformat((await read_metadata())["souverix-as-of"])
     assert cut_s - 60 < as_of.timestamp() <= time.time()
 
 
@@ -138,17 +138,17 @@ async def test_link_between_periodic_syncs_is_not_reported_as_down(above: tuple[
 async def test_list_without_age_fields_reports_partial_staleness(above: tuple[Controller, ControllerTree]) -> None:
     top, tree = above
 
-    async def told(**scope: Any) -> bool:
+    async def is_marked_stale(**scope: Any) -> bool:
         call = top.stub.ListPolicies(policy_pb2.ListPoliciesRequest(**scope))
         await call
         return "souverix-as-of" in dict(await call.initial_metadata())
 
     scopes: list[dict[str, Any]] = [{}, {"domain": "global", "include_subtree": True}]
-    assert [await told(**scope) for scope in scopes] == [False, False]
+    assert [await is_marked_stale(**scope) for scope in scopes] == [False, False]
     await tree["zone"].stop()
     await until(lambda: "zone-control" not in top.links.children, "the end of the link")
-    assert [await told(**scope) for scope in scopes] == [True, True]
-    assert not await told(domain="global")
+    assert [await is_marked_stale(**scope) for scope in scopes] == [True, True]
+    assert not await is_marked_stale(domain="global")
 
 
 async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(three_levels: ControllerTree) -> None:

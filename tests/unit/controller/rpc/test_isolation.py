@@ -57,17 +57,18 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
         yield place
 
 
-async def set_health(top: Controller, health: node_pb2.RuntimeHealth) -> None:
+async def set_health(root: Controller, health: node_pb2.RuntimeHealth) -> None:
     report = node_pb2.ActualState(runtime={"health": health})
-    await write_record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
+    await write_record(root, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
 
 
-async def foreign_item(top: Controller) -> str:
+async def foreign_item(root: Controller) -> str:
     """Returns the name of an attention item of the foreign node."""
-    await set_health(top, node_pb2.RUNTIME_HEALTH_FAILED)
-    queue = top.host.get(AttentionFeed).queue
+    await set_health(root, node_pb2.RUNTIME_HEALTH_FAILED)
+    queue = root.host.get(AttentionFeed).queue
     item = await until(
-        lambda: next((each for each in queue.items() if each.subject == "nodes/foreign"), None), "the item"
+        lambda: next((other_item for other_item in queue.items() if other_item.subject == "nodes/foreign"), None),
+        "the item",
     )
     assert item is not None
     return f"attention/{item.id}"
@@ -120,9 +121,9 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
         yield request
 
 
-async def visible_error(top: Controller, method: MethodDescriptor, request: Any) -> str:
+async def visible_error(root: Controller, method: MethodDescriptor, request: Any) -> str:
     """Returns all that Alice learns from the refusal of a call, or "allowed"."""
-    call = getattr(top.stub, method.name)(request, **ALICE)
+    call = getattr(root.stub, method.name)(request, **ALICE)
     try:
         await (call.read() if method.server_streaming else call)
     except grpc.aio.AioRpcError as error:
@@ -158,11 +159,11 @@ async def test_forbidden_and_nonexistent_resources_return_the_same_error(top: Co
         for foreign, missing in pairs.items():
             both = (requests_about(method, foreign), requests_about(method, missing))
             for one, other in zip(*both, strict=True):
-                told = await visible_error(top, method, one)
-                told = told.replace(foreign.partition("/")[2], missing.partition("/")[2])
+                message = await visible_error(top, method, one)
+                message = message.replace(foreign.partition("/")[2], missing.partition("/")[2])
                 compared.add(method.name)
-                if told != await visible_error(top, method, other):
-                    differing.append(f"{method.name} {foreign}: {told}")
+                if message != await visible_error(top, method, other):
+                    differing.append(f"{method.name} {foreign}: {message}")
     assert not differing, "\n".join(differing)
     assert len(compared) > 90
 
@@ -189,12 +190,12 @@ async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: 
     updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
     await write_record(top, key, node_pb2.ActualState(components=[updated]))
     everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
-    assert {each.node for each in (await top.stub.ListEvents(everything, **ALICE)).events} == {"own"}
+    assert {event.node for event in (await top.stub.ListEvents(everything, **ALICE)).events} == {"own"}
     assert (await expect_rpc_error(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
 
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
     events = (await top.stub.ListEvents(named, **ADMIN)).events
-    assert [each.state for each in events if each.component] == ["SUCCEEDED", "STARTED"]
+    assert [event.state for event in events if event.component] == ["SUCCEEDED", "STARTED"]
     shown = str(await top.stub.ListEvents(everything, **ALICE))
     assert "secret" not in shown
     assert THEIRS not in shown
@@ -268,17 +269,17 @@ async def test_command_list_leaks_no_delivery_to_a_hidden_node(top: Controller) 
 
 async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add(OURS, "global")
+        root, zone = tree.add("global"), tree.add(OURS, "global")
         await start_with_rbac(tree)
         await until(zone.session_up, "the session")
         await bind_alice(zone)
         await create_node(zone, OURS, "own")
-        await create_node(top, "global", "foreign")
-        await until(lambda: "nodes/own" in top.replica.state.domains_of_subject, "the node above")
+        await create_node(root, "global", "foreign")
+        await until(lambda: "nodes/own" in root.replica.state.domains_of_subject, "the node above")
         spec = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "foreign"}
-        await top.stub.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec), **ADMIN)
+        await root.stub.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec), **ADMIN)
         last = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec={"version": "v"})
-        await top.stub.CreatePolicy(last, **ADMIN)
+        await root.stub.CreatePolicy(last, **ADMIN)
         await until(lambda: zone.knows("global", "p"), "the facts of global")
         await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
 
@@ -288,8 +289,8 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
         assert "nodes/own" in shown
         assert "foreign" not in shown
         grouped = graph_pb2.GetGroupedGraphRequest(domain=OURS, include_subtree=True)
-        await until(lambda: any(top.replica.state.iter_subjects(OURS, "bindings")), "the role above")
-        for asked in (zone, top):
+        await until(lambda: any(root.replica.state.iter_subjects(OURS, "bindings")), "the role above")
+        for asked in (zone, root):
             assert "MEDIA" in str(await asked.stub.GetGroupedGraph(grouped, **ADMIN))
             shown = str(await asked.stub.GetGroupedGraph(grouped, **ALICE))
             assert f"groups/{OURS}//" in shown
@@ -299,4 +300,4 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
         code, _, _ = await expect_rpc_error(zone.stub.GetImpact(impact, **ALICE))
         assert code is grpc.StatusCode.NOT_FOUND
         count = node_pb2.CountNodesRequest(group_by="domain")
-        assert [each.value for each in (await zone.stub.CountNodes(count, **ALICE)).groups] == [OURS]
+        assert [group.value for group in (await zone.stub.CountNodes(count, **ALICE)).groups] == [OURS]

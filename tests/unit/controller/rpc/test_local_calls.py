@@ -62,9 +62,9 @@ async def test_forwarded_write_runs_the_same_handler_as_the_original_user(root: 
 async def test_unsupported_call_is_reported(
     calls: LocalCalls, method: str, request_bytes: bytes, code: grpc.StatusCode
 ) -> None:
-    with pytest.raises(ServiceError) as refused:
+    with pytest.raises(ServiceError) as exc_info:
         await calls.execute(method, request_bytes, CALLER)
-    assert refused.value.code is code
+    assert exc_info.value.code is code
 
 
 async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decided(
@@ -77,5 +77,5 @@ async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decide
     with pytest.raises(EtagMismatch):
         await calls.execute(f"{METHOD}/UpdatePolicy", request.SerializeToString(), CALLER)
     records = [item.write.body() for item in root.replica.state.audits]
-    [refusal] = [r for r in records if r.reason == "ETAG_MISMATCH"]
-    assert refusal.principal == "user:alice"
+    [rejection] = [r for r in records if r.reason == "ETAG_MISMATCH"]
+    assert rejection.principal == "user:alice"

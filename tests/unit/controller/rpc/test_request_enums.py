@@ -35,9 +35,9 @@ ODD_NODE = node_pb2.NodeSpec(kind=UNKNOWN)
     ],
 )
 def test_unknown_values_are_rejected_with_their_field_path(request_: Message, field: str) -> None:
-    with pytest.raises(InvalidWrite, match=f"^{field} is 99, but must be one of ") as refused:
+    with pytest.raises(InvalidWrite, match=f"^{field} is 99, but must be one of ") as exc_info:
         check_enums(request_)
-    assert refused.value.metadata["field"] == field
+    assert exc_info.value.metadata["field"] == field
 
 
 def test_output_only_fields_may_contain_values_from_newer_controllers() -> None:
@@ -52,4 +52,4 @@ async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(ro
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")
     batch = node_pb2.BatchCreateNodesRequest(items=items)
     results = (await root.stub.BatchCreateNodes(batch)).results
-    assert [each.status.code for each in results] == [code_pb2.INVALID_ARGUMENT, code_pb2.OK]
+    assert [result.status.code for result in results] == [code_pb2.INVALID_ARGUMENT, code_pb2.OK]

@@ -57,6 +57,6 @@ def test_valid_times_are_accepted(request_: Message) -> None:
     ],
 )
 def test_invalid_times_are_rejected_with_their_field_path(request_: Message, field: str) -> None:
-    with pytest.raises(InvalidWrite, match=f"^{field} must be a ") as refused:
+    with pytest.raises(InvalidWrite, match=f"^{field} must be a ") as exc_info:
         check_times(request_)
-    assert refused.value.metadata["field"] == field
+    assert exc_info.value.metadata["field"] == field

@@ -142,10 +142,10 @@ async def test_token_of_another_log_is_out_of_range() -> None:
     root, changes = root_controller(), Changes()
     token = (await collect(watch(root, changes)))[-1].token
 
-    with pytest.raises(ServiceError) as caught:
+    with pytest.raises(ServiceError) as exc_info:
         await collect(watch(root, changes, b"another log"), token)
 
-    assert caught.value.code is grpc.StatusCode.OUT_OF_RANGE
+    assert exc_info.value.code is grpc.StatusCode.OUT_OF_RANGE
 
 
 async def test_slow_watcher_gets_only_the_latest_state() -> None:

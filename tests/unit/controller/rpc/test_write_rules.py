@@ -208,7 +208,7 @@ async def test_restored_version_must_pass_the_supply_gate(
 
 
 async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: PartitionedZone) -> None:
-    here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
+    here, above = (facts_pb2.Placement(domain=domain, epoch=1) for domain in (ZONE, ROOT))
     request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="the operator role"):
         await restore(zone, request, ADMIN)

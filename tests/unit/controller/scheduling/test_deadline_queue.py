@@ -41,12 +41,12 @@ def test_latest_deadline_wins_and_removed_keys_are_not_returned() -> None:
 
 
 def test_churn_leaves_a_bounded_number_of_stale_entries() -> None:
-    turns, chance, nodes = (DeadlineQueue[str](), random.Random(7), [f"n{number}" for number in range(50)])
+    turns, rng, nodes = (DeadlineQueue[str](), random.Random(7), [f"n{number}" for number in range(50)])
     far_s = 1e9
     for _ in range(20 * MAX_STALE_ENTRIES):
-        node = chance.choice(nodes)
-        turns.put(node, far_s + chance.random())
-        if chance.random() < 0.9:
+        node = rng.choice(nodes)
+        turns.put(node, far_s + rng.random())
+        if rng.random() < 0.9:
             turns.drop(node)
         assert turns.heap_size <= 2 * len(nodes) + MAX_STALE_ENTRIES + 1
     left = {node for node in nodes if node in turns}

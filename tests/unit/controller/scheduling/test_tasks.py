@@ -29,22 +29,22 @@ async def test_tasks_are_cancelled_and_awaited() -> None:
 
 
 async def test_task_that_swallows_cancellation_is_cancelled_again() -> None:
-    told: list[None] = []
+    notifications: list[None] = []
 
     async def deaf_once() -> None:
         while True:
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                told.append(None)
-                if len(told) > 1:
+                notifications.append(None)
+                if len(notifications) > 1:
                     raise
 
     task = asyncio.create_task(deaf_once())
     await asyncio.sleep(0)
     async with asyncio.timeout(100 * CANCEL_AGAIN_S):
         await cancel_and_wait(task)
-    assert len(told) == 2
+    assert len(notifications) == 2
     assert task.cancelled()
 
 

@@ -53,11 +53,11 @@ class Loop:
 
 @pytest.fixture
 def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
-    made = Loop()
-    monkeypatch.setattr(asyncio, "sleep", made.sleep)
-    monkeypatch.setattr(time, "monotonic", made.now)
-    monkeypatch.setattr(time, "thread_time", made.cpu)
-    return made
+    loop = Loop()
+    monkeypatch.setattr(asyncio, "sleep", loop.sleep)
+    monkeypatch.setattr(time, "monotonic", loop.now)
+    monkeypatch.setattr(time, "thread_time", loop.cpu)
+    return loop
 
 
 IDLE_PAUSE_S = 0.004 * (1 / IDLE_SHARE - 1)

@@ -28,8 +28,8 @@ async def pair(tree: ControllerTree) -> ControllerTree:
 @pytest.fixture
 async def childless(tree: ControllerTree) -> ControllerTree:
     """ "global" alone. Its child "zone" is not started, so that a test can play it."""
-    top = tree.add("global")
+    root = tree.add("global")
     tree.add("zone", "global")
-    await top.start()
-    await until(lambda: "zone" in top.replica.state.authority.records, "the child's domain")
+    await root.start()
+    await until(lambda: "zone" in root.replica.state.authority.records, "the child's domain")
     return tree

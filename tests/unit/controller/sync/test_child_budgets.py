@@ -15,11 +15,11 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import ControllerTree
 
 
-async def limit(place: Controller, events: int) -> None:
+async def limit(controller: Controller, events: int) -> None:
     """Limits all children of a controller."""
     spec = domain_pb2.DomainSpec(child_limits=[ChildLimit(events_per_day=events)])
-    key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)
-    await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
+    key = Key(controller.domain, f"domains/{controller.domain}", DOMAIN_SPEC)
+    await controller.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 
 def budget_usage(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
@@ -30,20 +30,20 @@ def budget_usage(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
 
 async def test_child_usage_survives_a_restart(tree: ControllerTree) -> None:
     tree.add("global")
-    top = tree["global"]
-    await top.start()
-    await limit(top, 1000)
-    top.links.budgets.for_child("zone-control").charge(DataCategory.REPORTS, 700, 0)
-    await top.stop()
-    await top.start()
-    assert budget_usage(top.links.budgets, "zone-control") == {DataCategory.REPORTS: 700, DataCategory.RECORDS: 0}
+    root = tree["global"]
+    await root.start()
+    await limit(root, 1000)
+    root.links.budgets.for_child("zone-control").charge(DataCategory.REPORTS, 700, 0)
+    await root.stop()
+    await root.start()
+    assert budget_usage(root.links.budgets, "zone-control") == {DataCategory.REPORTS: 700, DataCategory.RECORDS: 0}
 
 
 @pytest.mark.parametrize("content", ["", "{}", "[]", '{"time_ms": 1, "children": {"c": [[9, 0, 1]]}}'])
 async def test_corrupt_file_resets_usage(tree: ControllerTree, content: str) -> None:
     tree.add("global")
-    top = tree["global"]
-    await top.start()
-    await limit(top, 1000)
-    (top.config.controller.data_dir / FILE_NAME).write_text(content)
-    assert budget_usage(ChildBudgets(top.replica), "c") == {DataCategory.REPORTS: 0, DataCategory.RECORDS: 0}
+    root = tree["global"]
+    await root.start()
+    await limit(root, 1000)
+    (root.config.controller.data_dir / FILE_NAME).write_text(content)
+    assert budget_usage(ChildBudgets(root.replica), "c") == {DataCategory.REPORTS: 0, DataCategory.RECORDS: 0}

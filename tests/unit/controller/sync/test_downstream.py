@@ -19,41 +19,41 @@ from tools.lab.waiting import until
 
 async def start_pair(tree: ControllerTree, downstream: DownstreamSection) -> tuple[Controller, Controller]:
     """A parent with these settings for all children, in sync with its child."""
-    top, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
-    top.config = dataclasses.replace(top.config, downstream=downstream)
+    root, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
+    root.config = dataclasses.replace(root.config, downstream=downstream)
     await tree.start()
-    await top.create_node("n1", "zone")
+    await root.create_node("n1", "zone")
     async for _ in zone.links.sync_now(20):
         pass
-    await until(lambda: top.links.children[zone.name].session.last_in_sync_ms, "a first sync")
-    return top, zone
+    await until(lambda: root.links.children[zone.name].session.last_in_sync_ms, "a first sync")
+    return root, zone
 
 
-async def child_of(top: Controller) -> Any:
-    await top.clock.advance(seconds=2)
-    return (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers[0]
+async def child_of(root: Controller) -> Any:
+    await root.clock.advance(seconds=2)
+    return (await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers[0]
 
 
 async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: ControllerTree) -> None:
-    top, zone = await start_pair(tree, DownstreamSection("batch", 9.0))
-    await top.create_policy("global", "p")
-    assert (await child_of(top)).HasField("next_sync_time")
+    root, zone = await start_pair(tree, DownstreamSection("batch", 9.0))
+    await root.create_policy("global", "p")
+    assert (await child_of(root)).HasField("next_sync_time")
     assert not zone.knows("global", "p")
-    session = top.links.children[zone.name]
-    await top.clock.advance(seconds=7)
+    session = root.links.children[zone.name]
+    await root.clock.advance(seconds=7)
     await until(lambda: zone.knows("global", "p"), "the batch")
-    assert top.links.children[zone.name] is session
+    assert root.links.children[zone.name] is session
 
 
 @pytest.mark.parametrize("cause", ["command", "sync-now", "forwarded write"])
 async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: ControllerTree, cause: str) -> None:
-    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
-    await top.create_policy("global", "p")
-    await child_of(top)
+    root, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
+    await root.create_policy("global", "p")
+    await child_of(root)
     assert not zone.knows("global", "p")
     if cause == "command":
         request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
-        await top.api.issue_command(request, as_caller())
+        await root.api.issue_command(request, as_caller())
     elif cause == "forwarded write":
         await zone.create_policy("zone", "q")
     else:
@@ -72,18 +72,18 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Contr
     ids=["quarantine", "verdict"],
 )
 async def test_trust_changes_are_not_delayed(tree: ControllerTree, key: Key, body: Any) -> None:
-    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
-    await top.write(key, body)
+    root, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
+    await root.write(key, body)
     await until(lambda: zone.body(*key) is not None, "the change")
 
 
 async def test_child_writes_do_not_flush_the_batch(tree: ControllerTree) -> None:
-    top, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
-    await top.create_policy("global", "p")
+    root, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
+    await root.create_policy("global", "p")
     key = Key("zone", "nodes/n1", LIFECYCLE)
     await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
-    await until(lambda: top.body(*key), "the child's write")
-    await child_of(top)
+    await until(lambda: root.body(*key), "the child's write")
+    await child_of(root)
     assert not zone.knows("global", "p")
 
 
@@ -99,34 +99,34 @@ async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: C
 
 
 async def test_link_with_batched_changes_is_healthy(tree: ControllerTree) -> None:
-    top, _ = await start_pair(tree, DownstreamSection("batch", 300.0))
-    await top.create_policy("global", "p")
+    root, _ = await start_pair(tree, DownstreamSection("batch", 300.0))
+    await root.create_policy("global", "p")
     for _ in range(6):
-        await child_of(top)
-    graph = await top.api.get_graph(graph_pb2.GetGraphRequest(), as_caller())
+        await child_of(root)
+    graph = await root.api.get_graph(graph_pb2.GetGraphRequest(), as_caller())
     assert "DEGRADED" not in str(graph)
 
 
 async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tree: ControllerTree) -> None:
-    top, zone = await start_pair(tree, DownstreamSection("push", 300.0))
+    root, zone = await start_pair(tree, DownstreamSection("push", 300.0))
     key = Key("zone", "nodes/n1", DESIRED_STATE)
-    await top.write(key, node_pb2.DesiredState(components=app("2")))
-    assert (await child_of(top)).HasField("next_sync_time")
+    await root.write(key, node_pb2.DesiredState(components=app("2")))
+    assert (await child_of(root)).HasField("next_sync_time")
     assert zone.body(*key) is None
-    await top.create_policy("global", "p")
+    await root.create_policy("global", "p")
     await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
 
 
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: ControllerTree) -> None:
-    top = tree.add("global")
+    root = tree.add("global")
     tree.add("zone", "global")
     child = DomainDownstreamSection(domain="zone", batch_size=12)
-    top.config = dataclasses.replace(top.config, downstream=DownstreamSection(domains=(child,)))
-    await top.start()
-    await until(lambda: "zone" in top.state.authority.records, "the child's domain")
+    root.config = dataclasses.replace(root.config, downstream=DownstreamSection(domains=(child,)))
+    await root.start()
+    await until(lambda: "zone" in root.state.authority.records, "the child's domain")
     for number in range(20):
-        await top.create_policy("global", f"p{number}")
-    played = ScriptedChild(top, "zone-control", "zone")
+        await root.create_policy("global", f"p{number}")
+    played = ScriptedChild(root, "zone-control", "zone")
     await played.begin()
     sizes = [len(run.events) for run in (await played.receive("runs")).runs]
     assert max(sizes) == 12

@@ -69,8 +69,8 @@ async def test_rejection_from_the_master_arrives_unchanged(three_levels: Control
     with pytest.raises(grpc.aio.AioRpcError) as far:
         await three_levels["global"].create_policy("zone", "taken")
     statuses: list[status_pb2.Status] = []
-    for caught in (near, far):
-        status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
+    for rejection in (near, far):
+        status = rpc_status.from_call(rejection.value)  # type: ignore[arg-type]
         assert status is not None
         statuses.append(status)
     assert statuses[0] == statuses[1]
@@ -138,8 +138,8 @@ async def test_child_cannot_forward_for_users_of_other_domains(
     childless: ControllerTree, issued_by: str, good: bool
 ) -> None:
     """A zone in hostile hands names the region's admin: not even for a write in the zone."""
-    top = childless["global"]
-    child = ScriptedChild(top, "zone-control", "zone")
+    root = childless["global"]
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()
     await child.send(
         forward=sync_pb2.Forward(
@@ -155,11 +155,11 @@ async def test_child_cannot_forward_for_users_of_other_domains(
     )
     status = status_pb2.Status.FromString((await child.receive("forward_reply")).status_details)
     assert ("only for users of zone and its descendants" in status.message) is not good
-    refused = [
-        record for item in top.replica.state.audits if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
+    rejection = [
+        record for item in root.replica.state.audits if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
     ]
-    assert bool(refused) is not good
-    for record in refused:
+    assert bool(rejection) is not good
+    for record in rejection:
         assert record.principal == record.source == "controller:zone-control"
         assert record.action == CREATE.lstrip("/")
         assert record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
@@ -249,9 +249,9 @@ async def test_oversized_request_is_rejected_without_closing_the_link(pair: Cont
         policy_id="large",
         spec=policy_pb2.PolicySpec(version="v" * (forwards_module.MAX_FORWARD_BYTES + 1)),
     )
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await pair["global"].stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert exc_info.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert pair["global"].links.children["zone-control"] is session
     assert (await pair["global"].create_policy("zone", "small")).receipt.controller == "zone-control"
 

@@ -60,18 +60,18 @@ async def create_node(place: Controller, domain: str, **fields: Any) -> None:
     await call(place, "CreateNode", domain=domain, node_id="gw-1", spec=spec, **fields)
 
 
-async def gateway(place: Controller) -> tuple[str, str]:
+async def gateway(controller: Controller) -> tuple[str, str]:
     """Returns the domain and the display name of the node that a controller means by the id."""
-    node = (await call(place, "GetNode", name="nodes/gw-1")).node
+    node = (await call(controller, "GetNode", name="nodes/gw-1")).node
     return node.domain, node.spec.display_name
 
 
-async def items(place: Controller, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
+async def items(controller: Controller, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
     """Waits until a controller shows this many items of a kind, and returns them."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
         request = attention_pb2.ListAttentionItemsRequest()
-        reply = await place.stub.ListAttentionItems(request, metadata=PRINCIPAL)
+        reply = await controller.stub.ListAttentionItems(request, metadata=PRINCIPAL)
         found = [item for item in reply.items if item.kind == kind]
         if len(found) == count:
             return found
@@ -79,11 +79,11 @@ async def items(place: Controller, count: int, kind: int = CLASH) -> list[attent
         await asyncio.sleep(0.05)
 
 
-async def in_sync(place: Controller, mark: str) -> None:
+async def in_sync(controller: Controller, mark: str) -> None:
     """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
-    reply = await place.create_policy(place.domain, mark, durable_at="global")
+    reply = await controller.create_policy(controller.domain, mark, durable_at="global")
     assert "global" in reply.receipt.durable_at
-    await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
+    await until(lambda: controller.links.parent and controller.links.parent.session.is_in_sync, "level")
 
 
 async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(
@@ -108,8 +108,8 @@ async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resol
     assert not root.replica.state.blocked
     with pytest.raises(grpc.aio.AioRpcError, match="gw-1 not found"):
         await gateway(root)
-    for place, domain in ((root, "b"), (b, "staging")):
-        [item] = await items(place, 1)
+    for controller, domain in ((root, "b"), (b, "staging")):
+        [item] = await items(controller, 1)
         assert (item.domain, item.resource) == (domain, "domains/staging")
         assert "create a domain with a new ID, move the nodes" in item.cause
     await items(a, 0)
@@ -196,31 +196,31 @@ async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
         assert list(reply.receipt.durable_at) == [zone_of_b, "b"]
         assert not any(s.domain == zone_of_b for s in b.replica.durability.vectors()["global"])
         assert root.replica.state.keys.list_granted_domains("edge-control") == {"edge"}
-        for place in (root, b, second):
-            [item] = await items(place, 1)
+        for controller in (root, b, second):
+            [item] = await items(controller, 1)
             assert item.resource == f"domains/{zone_of_b}"
     finally:
         await first.stop()
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected_text"),
     [
         ({"domain_id": "global"}, "domain ID global has already been used"),
         ({"controller": "global-control"}, "controller ID global-control is already used"),
     ],
 )
 async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
-    siblings: ControllerTree, change: dict[str, Any], said: str
+    siblings: ControllerTree, change: dict[str, Any], expected_text: str
 ) -> None:
     root, b = siblings["global"], siblings["b"]
     await siblings.start()
     child = {"domain_id": "zone", "controller": "zone-control", "public_key": Ed25519Signer.generate().public_key}
-    with pytest.raises(grpc.aio.AioRpcError, match=said):
+    with pytest.raises(grpc.aio.AioRpcError, match=expected_text):
         await call(b, "RegisterChild", **child | change)
     await in_sync(b, "after")
-    for place in (root, b):
-        keys = place.replica.state.keys
+    for controller in (root, b):
+        keys = controller.replica.state.keys
         assert keys.list_granted_domains("global-control") == {"global"}
         assert not keys.list_granted_domains("zone-control")
 
@@ -234,8 +234,8 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     with pytest.raises(grpc.aio.AioRpcError, match="IDs cannot be reused"):
         await root.stub.RegisterChild(root.unregistered.pop(), metadata=PRINCIPAL)
     await zone.start()
-    said = "is not a known peer of global-control"
-    await until(lambda: said in zone.links.peers()[0].last_error, "the refusal")
+    expected_text = "is not a known peer of global-control"
+    await until(lambda: expected_text in zone.links.peers()[0].last_error, "the refusal")
     assert not root.replica.state.keys.list_granted_domains("zone-control")
 
 
@@ -253,8 +253,8 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     assert await gateway(a) == ("sub", "of a")
     events = (await call(root, "ListEvents", node="gw-1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"b"}
-    for place in (root, a):
-        [item] = await items(place, 1)
+    for controller in (root, a):
+        [item] = await items(controller, 1)
         assert (item.domain, item.resource) == ("sub", "nodes/gw-1")
     await items(b, 0)
     with pytest.raises(grpc.aio.AioRpcError, match="a different node with the same ID"):

@@ -15,16 +15,16 @@ from tools.lab.waiting import until
 
 async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        first, second = top.address, f"127.0.0.1:{free_port()}"
-        top.links.advertise(ReplicaAddresses(controllers=[first, second]))
+        first, second = root.address, f"127.0.0.1:{free_port()}"
+        root.links.advertise(ReplicaAddresses(controllers=[first, second]))
         await until(lambda: zone.links.parent_addresses.current == [first, second])
         await zone.idle()
         assert second.encode() in await zone.log.get_record(RECORD_NAME)
         await zone.stop()
-        await top.stop()
-        top.config = dataclasses.replace(top.config, listen=ListenSection(second))
+        await root.stop()
+        root.config = dataclasses.replace(root.config, listen=ListenSection(second))
         await tree.start()
         await until(zone.session_up)
         assert zone.links.peers()[0].address == second
@@ -32,11 +32,11 @@ async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: P
 
 async def test_child_that_connects_later_receives_the_addresses(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add("zone", "global")
-        await top.start()
-        await until(lambda: "zone" in top.state.authority.records)
-        top.links.advertise(ReplicaAddresses(controllers=["127.0.0.1:1"]))
-        later = ScriptedChild(top, "zone-control", "zone")
+        await root.start()
+        await until(lambda: "zone" in root.state.authority.records)
+        root.links.advertise(ReplicaAddresses(controllers=["127.0.0.1:1"]))
+        later = ScriptedChild(root, "zone-control", "zone")
         await later.begin()
         assert (await later.receive("replicas")).controllers == ["127.0.0.1:1"]

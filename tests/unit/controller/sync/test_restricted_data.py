@@ -50,53 +50,53 @@ async def keep(pair: ControllerTree, kind: data_policy_pb2.DataKind) -> None:
     await until(lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above")
 
 
-def audited_denials(place: Controller) -> list[str]:
+def audited_denials(controller: Controller) -> list[str]:
     """The reasons of all refusals in the controller's audit log."""
-    records = [item.write.body() for item in place.replica.state.audits]
+    records = [item.write.body() for item in controller.replica.state.audits]
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]
 
 
 async def test_restricted_chunks_stay_local_and_their_event_is_acknowledged(pair: ControllerTree) -> None:
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     await keep(pair, BLOBS)
     stream = await write_inventory(zone, "n1", b"secret")
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
-    assert await blob_store(top).missing([sha256_digest(b"secret")])
+    assert await blob_store(root).missing([sha256_digest(b"secret")])
     assert audited_denials(zone) == []
 
 
 async def test_parent_request_for_restricted_data_is_rejected_and_audited(
     pair: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     monkeypatch.setattr(blobs.BlobExchange, "_is_restricted", lambda self, domain: False)
     await keep(pair, BLOBS)
     stream = await write_inventory(zone, "n1", b"secret")
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
-    assert await blob_store(top).missing([sha256_digest(b"secret")])
+    assert await blob_store(root).missing([sha256_digest(b"secret")])
     await until(lambda: audited_denials(zone) == ["DATA_RESTRICTED"], "the audit entry")
 
 
 async def test_parent_cannot_request_individual_runs_of_restricted_observations(pair: ControllerTree) -> None:
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     await keep(pair, OBSERVATIONS)
     stream = await write_inventory(zone, "n1", b"secret")
     question = sync_pb2.ShowRun(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
-    top.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
+    root.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
     await until(lambda: audited_denials(zone) == ["DATA_RESTRICTED"], "the audit entry")
-    assert top.replica.state.received(stream) == 0
+    assert root.replica.state.received(stream) == 0
 
 
 async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: ControllerTree) -> None:
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     create = node_pb2.CreateNodeRequest(node_id="n1", domain="zone")
     await zone.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     await keep(pair, OBSERVATIONS)
     await write_inventory(zone, "n1", b"secret")
     spec = node_pb2.NodeSpec(display_name="N")
     change = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=spec))
-    for place, is_shown in [(top, False), (zone, True)]:
-        reply = await place.stub.UpdateNode(change, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    for controller, is_shown in [(root, False), (zone, True)]:
+        reply = await controller.stub.UpdateNode(change, timeout=DEADLINE_S, metadata=PRINCIPAL)
         assert reply.node.spec == spec
         assert reply.node.HasField("inventory") == is_shown
         assert [kept.domain for kept in reply.node.restricted_data] == ([] if is_shown else ["zone"])
@@ -124,7 +124,7 @@ async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
         name=f"domains/{owner}/policies/p", spec={"components": app("2.0"), "strategy": {"condition": text}}
     )
     warnings = (await place.stub.PreviewPolicy(preview)).warnings
-    assert any("match no nodes in zone" in each for each in warnings) == (not count)
+    assert any("match no nodes in zone" in warning for warning in warnings) == (not count)
     spec = job_pb2.JobSpec(node_filter=text, action={"ping": {}})
     await place.stub.CreateJob(job_pb2.CreateJobRequest(domain=owner, job_id="r", spec=spec))
     key = DomainRun("zone", owner, "jobs/r").key_in("zone")

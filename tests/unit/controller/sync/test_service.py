@@ -41,20 +41,20 @@ def test_old_session_does_not_free_a_slot_taken_over_by_a_newer_one() -> None:
 
 
 async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: ControllerTree) -> None:
-    top = tree.add("global")
+    root = tree.add("global")
     for number in range(MAX_REPLAYS + 2):
         tree.add(f"z{number}", "global")
-    await top.start()
+    await root.start()
 
     def child(number: int) -> ScriptedChild:
-        return ScriptedChild(top, f"z{number}-control", f"z{number}")
+        return ScriptedChild(root, f"z{number}-control", f"z{number}")
 
     children = [child(number) for number in range(MAX_REPLAYS)]
     for played in children:
         await played.begin(backlog_events=MANY)
-    refused = child(MAX_REPLAYS)
-    await refused.greet(backlog_events=MANY)
-    goodbye = await refused.receive("goodbye")
+    rejection = child(MAX_REPLAYS)
+    await rejection.greet(backlog_events=MANY)
+    goodbye = await rejection.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_BUSY
     assert RETRY_AFTER_MS[0] <= goodbye.retry_after_ms <= RETRY_AFTER_MS[1]
 
@@ -65,7 +65,7 @@ async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Cont
     await again.begin(backlog_events=MANY)
 
     children[1].call.cancel()
-    await until(lambda: "z1-control" not in top.links.children, "the end of the second session")
+    await until(lambda: "z1-control" not in root.links.children, "the end of the second session")
     other = child(MAX_REPLAYS + 1)
     await other.begin(backlog_events=MANY)
     for played in (*children, again, other):
@@ -73,29 +73,29 @@ async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Cont
 
 
 async def test_child_that_stops_reading_is_disconnected(childless: ControllerTree) -> None:
-    top, zone = childless["global"], childless["zone"]
-    child = ScriptedChild(top, "zone-control", "zone")
+    root, zone = childless["global"], childless["zone"]
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()
-    held = top.links.children["zone-control"]
+    held = root.links.children["zone-control"]
     chunk = sync_pb2.Frame(chunk=sync_pb2.Chunk(digest="d", data=b"x" * 250_000))
     assert session_tasks()
     while held.closed is None:
         held.send(chunk)
     assert "too slowly" in held.closed.message
-    await until(lambda: not top.links.children, "the session's end")
+    await until(lambda: not root.links.children, "the session's end")
     await until(lambda: not session_tasks(), "the end of its tasks")
     await zone.start()
     await until(zone.session_up, "the child's next session")
     await zone.create_policy("zone", "goes-on")
-    await until(lambda: top.knows("zone", "goes-on"), "a write by the child's next session")
+    await until(lambda: root.knows("zone", "goes-on"), "a write by the child's next session")
     child.call.cancel()
 
 
 async def test_goodbye_is_delivered_and_the_rpc_ends(childless: ControllerTree) -> None:
-    top = childless["global"]
-    child = ScriptedChild(top, "zone-control", "zone")
+    root = childless["global"]
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()
-    top.links.children["zone-control"].close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "enough")
+    root.links.children["zone-control"].close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "enough")
     assert (await child.receive("goodbye")).message == "enough"
     assert await child.ended()
 
@@ -104,14 +104,14 @@ async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tre
     tree.add("global")
     tree.add("zone", "global", sync=SyncSection(mode="manual"))
     await tree.start()
-    top, zone = tree["global"], tree["zone"]
+    root, zone = tree["global"], tree["zone"]
     for number in range(10):
         await zone.create_policy("zone", f"p-{number}")
         async for _ in zone.links.sync_now(DEADLINE_S):
             pass
-        await until(lambda: not top.links.children, "the end of the session")
-        assert top.knows("zone", f"p-{number}")
-        assert top.links.peers()[0].last_error == "", "only a lost goodbye leaves an error"
+        await until(lambda: not root.links.children, "the end of the session")
+        assert root.knows("zone", f"p-{number}")
+        assert root.links.peers()[0].last_error == "", "only a lost goodbye leaves an error"
 
 
 def session_tasks() -> list[str]:
@@ -124,23 +124,23 @@ def lasting_tasks() -> int:
     """Tasks, without the waits within them: those of the controller's own duties come and go."""
     waits = ("Queue.get", "Event.wait")
     coroutines = [task.get_coro() for task in asyncio.all_tasks()]
-    return sum(getattr(each, "__qualname__", "") not in waits for each in coroutines)
+    return sum(getattr(coroutine, "__qualname__", "") not in waits for coroutine in coroutines)
 
 
 async def test_two_hundred_interrupted_sessions_leak_nothing(
     childless: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    top, zone = childless["global"], childless["zone"]
+    root, zone = childless["global"], childless["zone"]
 
     async def cut(number: int) -> None:
-        child = ScriptedChild(top, "zone-control", "zone")
+        child = ScriptedChild(root, "zone-control", "zone")
         if number % 3:
             await child.compare()
         elif number % 2:
             await child.greet()
         child.call.cancel()
 
-    listen, listeners = top.replica.changes.listen, Counter[str]()
+    listen, listeners = root.replica.changes.listen, Counter[str]()
 
     @contextmanager
     def counted(listener: Callable[[AppliedCommit], None], **options: bool) -> Iterator[None]:
@@ -151,11 +151,11 @@ async def test_two_hundred_interrupted_sessions_leak_nothing(
         finally:
             listeners["ended"] += 1
 
-    monkeypatch.setattr(top.replica.changes, "listen", counted)
+    monkeypatch.setattr(root.replica.changes, "listen", counted)
     tasks = lasting_tasks()
     for batch in range(20):
         await asyncio.gather(*(cut(batch * 10 + n) for n in range(10)))
-    await until(lambda: not top.links.children, "the end of all sessions")
+    await until(lambda: not root.links.children, "the end of all sessions")
     await until(lambda: listeners["begun"] == listeners["ended"], "no listener left")
     assert listeners["begun"]
     await until(lambda: lasting_tasks() <= tasks, "no task left")

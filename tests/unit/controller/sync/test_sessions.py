@@ -33,13 +33,13 @@ async def test_events_flow_both_ways(pair: ControllerTree) -> None:
 
 
 async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(tree: ControllerTree) -> None:
-    top, region = tree.add("global"), tree.add("region", "global")
+    root, region = tree.add("global"), tree.add("region", "global")
     tree.add("island", "region")
-    await top.start()
+    await root.start()
     await region.start()
     await until(lambda: region.replica.state.authority.get_path("island"), "the child's domain")
     await until(lambda: region.links.in_sync_since_s("global-control"), "a sync with the parent")
-    await top.stop()
+    await root.stop()
     await until(lambda: region.links.parent is None, "the end of the session")
     assert region.links.known_until_s("global-control", 0) is not None
     assert region.links.known_until_s("island-control", 0) is None
@@ -50,19 +50,19 @@ async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTre
     link = MemoryLink(tree["global"].address)
     tree.add("zone", "global", dial=link.address)
     await tree.start()
-    zone, top = tree["zone"], tree["global"]
+    zone, root = tree["zone"], tree["global"]
     for number in range(3):
         link.cut()
         await until(lambda: not zone.session_up(), "the child sees the cut")
         await zone.create_policy("zone", f"cut-off-{number}")
         link.heal()
-        await until(lambda n=number: top.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
+        await until(lambda n=number: root.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
     held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
-    await until(lambda: all(top.replica.state.received(s) == n for s, n in held.items()), "equal streams")
+    await until(lambda: all(root.replica.state.received(s) == n for s, n in held.items()), "equal streams")
     # Nothing was taken twice: every event of the child stands in one commit of the parent.
     mine = [s for s in held if s.origin.controller == "zone-control"]
     offset, seen = 0, dict.fromkeys(mine, 0)
-    while commits := await top.replica.read_commits(offset, 1 << 20):
+    while commits := await root.replica.read_commits(offset, 1 << 20):
         for commit in commits:
             for run in commit.runs:
                 for stream in mine:
@@ -95,31 +95,31 @@ async def test_incompatible_child_receives_the_supported_versions(childless: Con
 
 
 async def test_standby_reports_that_it_is_not_the_leader(childless: ControllerTree) -> None:
-    top = childless["global"]
-    with patch.object(top.replica, "journal", side_effect=JournalClosed("a standby")):
-        child = ScriptedChild(top, "zone-control", "zone")
+    root = childless["global"]
+    with patch.object(root.replica, "journal", side_effect=JournalClosed("a standby")):
+        child = ScriptedChild(root, "zone-control", "zone")
         assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_NOT_LEADER
         assert await child.ended()
 
 
 async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childless: ControllerTree) -> None:
-    top, zone = childless["global"], childless["zone"]
-    child = ScriptedChild(top, "zone-control", "zone")
+    root, zone = childless["global"], childless["zone"]
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()
-    await top.log.leases[-1].release()
+    await root.log.leases[-1].release()
     goodbye = await child.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_NOT_LEADER
     await zone.start()
     await until(zone.session_up, "a session with the next leadership")
     await zone.create_policy("zone", "afterwards")
-    await until(lambda: top.knows("zone", "afterwards"), "a write after the change of leader")
+    await until(lambda: root.knows("zone", "afterwards"), "a write after the change of leader")
 
 
 async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: ControllerTree) -> None:
-    top = childless["global"]
-    first = ScriptedChild(top, "zone-control", "zone")
+    root = childless["global"]
+    first = ScriptedChild(root, "zone-control", "zone")
     await first.begin()
-    second = ScriptedChild(top, "zone-control", "zone")
+    second = ScriptedChild(root, "zone-control", "zone")
     await second.begin()
     goodbye = await first.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_REPLACED
@@ -142,15 +142,15 @@ async def test_unexpected_frame_closes_the_session_with_a_reason(
 
 
 async def test_malformed_frame_closes_only_the_session(pair: ControllerTree) -> None:
-    top = pair["global"]
-    call: Any = top.channel.stream_stream("/souverix.internal.v1.SyncService/Connect")()
+    root = pair["global"]
+    call: Any = root.channel.stream_stream("/souverix.internal.v1.SyncService/Connect")()
     await call.write(b"\xff\xff\xff no message")
     response = sync_pb2.ConnectResponse.FromString(await call.read())
     assert response.frame.goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
     assert await call.read() is grpc.aio.EOF
     assert pair["zone"].session_up()
     await pair["zone"].create_policy("zone", "unharmed")
-    await until(lambda: top.knows("zone", "unharmed"), "the other session goes on")
+    await until(lambda: root.knows("zone", "unharmed"), "the other session goes on")
 
 
 async def test_empty_runs_frame_closes_the_session(childless: ControllerTree) -> None:
@@ -163,10 +163,10 @@ async def test_empty_runs_frame_closes_the_session(childless: ControllerTree) ->
 
 
 async def test_quarantined_run_blocks_only_its_own_stream(childless: ControllerTree) -> None:
-    top = childless["global"]
-    child = ScriptedChild(top, "zone-control", "zone")
+    root = childless["global"]
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()
-    held = top.links.children["zone-control"]
+    held = root.links.children["zone-control"]
     bad = StreamId("zone", Origin("forger", "1"), Lane.STATE)
     good = StreamId("zone", Origin("honest", "1"), Lane.STATE)
 
@@ -176,10 +176,10 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: ControllerT
 
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 1, b"forged")]))
     await child.send(runs=sync_pb2.Runs(runs=[run(bad, 2, b"what follows")]))
-    hash_ = extend_chain(top.replica.state.chain_hash(good), [b""])
+    hash_ = extend_chain(root.replica.state.chain_hash(good), [b""])
     await child.send(runs=sync_pb2.Runs(runs=[run(good, 1, hash_)]))
-    await until(lambda: top.replica.state.received(good) == 1, "the other stream's event")
-    assert top.links.children["zone-control"] is held
+    await until(lambda: root.replica.state.received(good) == 1, "the other stream's event")
+    assert root.links.children["zone-control"] is held
     assert held.closed is None
     child.call.cancel()
 
@@ -187,13 +187,13 @@ async def test_quarantined_run_blocks_only_its_own_stream(childless: ControllerT
 async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_session(
     pair: ControllerTree, caplog: pytest.LogCaptureFixture
 ) -> None:
-    top, zone = pair["global"], pair["zone"]
+    root, zone = pair["global"], pair["zone"]
     session = zone.links.parent
-    with patch.object(top.log, "append", side_effect=LogUnavailable("the disk is full")):
+    with patch.object(root.log, "append", side_effect=LogUnavailable("the disk is full")):
         await zone.create_policy("zone", "late")
         await until(lambda: "sync paused: event log unavailable" in caplog.text, "a refusal")
-        assert not top.knows("zone", "late")
-    await until(lambda: top.knows("zone", "late"), "what was written meanwhile")
+        assert not root.knows("zone", "late")
+    await until(lambda: root.knows("zone", "late"), "what was written meanwhile")
     assert zone.links.parent is session
 
 
@@ -223,12 +223,12 @@ async def test_gap_closes_the_session_so_that_positions_are_compared_again(child
 
 async def test_request_to_truncate_unknown_events_closes_the_session(pair: ControllerTree) -> None:
     """The parent sends nothing more after its demand, so the link would stand still."""
-    zone, top = pair["zone"], pair["global"]
-    first = top.links.children[zone.name]
-    stream = next(s for s in top.replica.state.streams if s.origin.controller == top.name)
+    zone, root = pair["zone"], pair["global"]
+    first = root.links.children[zone.name]
+    stream = next(s for s in root.replica.state.streams if s.origin.controller == root.name)
     demand = sync_pb2.Truncate()
     demand.streams.add(stream=stream_to_message(stream), sequence=1_000_000)
     first.send(sync_pb2.Frame(truncate=demand))
     await until(lambda: first.closed, "the end of the session")
-    await top.create_policy("zone", "later")
-    await until(lambda: top.knows("zone", "later") and zone.knows("zone", "later"), "a new session")
+    await root.create_policy("zone", "later")
+    await until(lambda: root.knows("zone", "later") and zone.knows("zone", "later"), "a new session")

@@ -32,18 +32,18 @@ def notify_last_commit(root: MemoryController, telemetry: RecordingTelemetry) ->
 
 
 @pytest.mark.parametrize(
-    ("state", "by", "told"),
+    ("state", "by", "expected_spans"),
     [
         ("SUCCEEDED", "global-control", ["command.outcome"]),
         ("DISPATCHED", "global-control", []),
         ("SUCCEEDED", "another-control", []),
     ],
 )
-def test_outcome_is_recorded_once_at_the_issuing_controller(state: str, by: str, told: list[str]) -> None:
+def test_outcome_is_recorded_once_at_the_issuing_controller(state: str, by: str, expected_spans: list[str]) -> None:
     root, telemetry, trace = root_controller(), RecordingTelemetry(), new_trace()
     deliver(root, "global", state, trace, by)
     notify_last_commit(root, telemetry)
-    assert [span.name for span in telemetry.spans] == told
+    assert [span.name for span in telemetry.spans] == expected_spans
     assert all(span.parent == trace for span in telemetry.spans)
 
 

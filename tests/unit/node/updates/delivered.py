@@ -14,10 +14,10 @@ ENVIRONMENT = {
 }
 
 
-def install_by_hand(place: Path) -> None:
-    (place / "releases/1").mkdir(parents=True)
-    (place / "releases/1/program").touch()
-    (place / "current").symlink_to("releases/1")
+def install_by_hand(directory: Path) -> None:
+    (directory / "releases/1").mkdir(parents=True)
+    (directory / "releases/1/program").touch()
+    (directory / "current").symlink_to("releases/1")
 
 
 def store_archive(directory: Path, *files: str) -> str:

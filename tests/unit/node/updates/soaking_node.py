@@ -69,7 +69,7 @@ class Node:
         end_s = self.now_s + within_s
         while not is_done():
             assert self.now_s < end_s, [self.record(name).updates for name in self._names]
-            self.now_s += max(0.01, min(1.0, *(each.step() for each in self._components.values())))
+            self.now_s += max(0.01, min(1.0, *(component.step() for component in self._components.values())))
 
     def run_for(self, duration_s: float) -> None:
         end_s = self.now_s + duration_s

@@ -55,6 +55,6 @@ def test_history_omits_signatures_and_retains_only_recent_payloads() -> None:
         state = UpdateState.ROLLED_BACK if name == "5" else UpdateState.SUCCEEDED
         update = Update(target=replace(target, persistent=target), previous=target, state=state)
         history = add_to_history(history, update)
-    assert [DIGEST in each.target.payloads for each in history] == [0, 1, 1, 0, 0, 0]
+    assert [DIGEST in entry.target.payloads for entry in history] == [0, 1, 1, 0, 0, 0]
     encoded = encode_record(ComponentRecord(history=history))
     assert (encoded.count(b"size_bytes"), encoded.count(b"e30=")) == (2, 0)

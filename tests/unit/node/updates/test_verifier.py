@@ -64,10 +64,10 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     assert call_verifier(old, DEMANDING, highest_counter=3).proof is not None
     assert "counter 3 is below 7" in call_verifier(old, DEMANDING, highest_counter=7).refusal
     assert grade_of(call_verifier(old, highest_counter=7))[0] is VerificationGrade.SIGNATURE, "nobody demands more"
-    ran = (ReleaseProof.from_target(old),)
-    assert call_verifier(old, DEMANDING, highest_counter=7, recent=ran).proof is not None
-    assert call_verifier(signed_target(), DEMANDING, highest_counter=7, recent=ran).proof is None
-    namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)
+    result = (ReleaseProof.from_target(old),)
+    assert call_verifier(old, DEMANDING, highest_counter=7, recent=result).proof is not None
+    assert call_verifier(signed_target(), DEMANDING, highest_counter=7, recent=result).proof is None
+    namesake = (replace(result[0], payload=OTHER, digest=OTHER),)
     assert call_verifier(old, DEMANDING, highest_counter=7, recent=namesake).proof is None
     permitted = signed_target(BUILD.statement(DIGEST, "2.0", 3, rollback_from=7))
     assert grade_of(call_verifier(permitted, DEMANDING, highest_counter=7)) == (VerificationGrade.STATEMENT, "build", 3)

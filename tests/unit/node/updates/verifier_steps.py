@@ -18,7 +18,7 @@ DIGEST, OTHER = sha256_digest(b"2.0"), sha256_digest(b"other")
 
 
 def signed_target(*documents: bytes, payload: str = DIGEST, **release: Any) -> Target:
-    signatures = tuple(base64.b64encode(each).decode() for each in documents)
+    signatures = tuple(base64.b64encode(document).decode() for document in documents)
     release = {"digest": DIGEST, "signatures": signatures, **release}
     return Target(version="2.0", payload=payload, release=Release(**release))
 

@@ -40,6 +40,6 @@ async def test_generated_log_contains_the_nodes_in_their_zones(tmp_path: Path, m
             state.apply(offset, event_pb2.Commit.FromString(data))
     await log.close()
     found = {at.node_id for zone in state.authority.records for at in nodes_in(state, zone)}
-    assert found == {each.node for each in fleet(10, NOW_S)}
+    assert found == {node.node for node in fleet(10, NOW_S)}
     assert list(state.authority.list_children("region-00")) == ["zone-0000", "zone-0001"]
     assert len(list(state.iter_subjects("global", "policies"))) == under_test.BUNDLES

@@ -31,18 +31,18 @@ def test_each_benchmark_prints_one_json_line_with_separate_progress_output(
     arguments: list[str], names: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert runner.main(arguments) == 0
-    said = capsys.readouterr()
-    assert [json.loads(text)["benchmark"] for text in said.out.splitlines()] == names
-    assert all(f"{name}: begins" in said.err for name in names)
+    output = capsys.readouterr()
+    assert [json.loads(text)["benchmark"] for text in output.out.splitlines()] == names
+    assert all(f"{name}: begins" in output.err for name in names)
 
 
 @pytest.mark.usefixtures("two_benchmarks")
 def test_an_unknown_name_runs_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     assert runner.main(["one", "three"]) == 2
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert "'three'" in said.err
-    assert "one, two" in said.err
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert "'three'" in output.err
+    assert "one, two" in output.err
 
 
 @pytest.mark.parametrize("module", runner.BENCHMARKS.values())

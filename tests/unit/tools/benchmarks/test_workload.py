@@ -44,9 +44,9 @@ def test_generated_zone_log_verifies_on_another_controller() -> None:
     for commit in commits_of(zone, 40):
         for run in commit.runs:
             root.receive(zone.name, run)
-    for stream, held in zone.state.streams.items():
+    for stream, stream_state in zone.state.streams.items():
         if stream.origin == zone.identity.origin:
-            assert root.state.streams[stream].applied == held.received
+            assert root.state.streams[stream].applied == stream_state.received
 
 
 def commits_of(zone: MemoryController, count: int) -> list[event_pb2.Commit]:

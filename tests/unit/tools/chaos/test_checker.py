@@ -62,7 +62,7 @@ RUN: list[Event] = [
 
 def verdict(*extra: Event, **state: Any) -> dict[checker.Property, list[str]]:
     """Checks the run with additional events, and with the same changes to the state of all replicas."""
-    return checker.check([*RUN, *extra, *(replace(each, **state) for each in (ROOT, MIDDLE, ZONE))])
+    return checker.check([*RUN, *extra, *(replace(domain, **state) for domain in (ROOT, MIDDLE, ZONE))])
 
 
 def test_a_correct_history_passes() -> None:

@@ -12,9 +12,9 @@ def read(data: bytes, max_bytes: int = 10_000, max_values: int = 1_000) -> objec
 
 
 def reason(data: bytes, **bounds: int) -> str:
-    with pytest.raises(BadDocument) as caught:
+    with pytest.raises(BadDocument) as exc_info:
         read(data, **bounds)
-    return caught.value.reason
+    return exc_info.value.reason
 
 
 def test_plain_json_is_read() -> None:

@@ -13,7 +13,7 @@ ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", 
 
 
 def generation(number: int, *owners: Signer, name: str = "plant") -> str:
-    sections = (each.pinned("app", signs_pins=True) for each in owners)
+    sections = (owner.pinned("app", signs_pins=True) for owner in owners)
     return pins_text(*sections, VENDOR.pinned("modem"), name=name, generation=number, threshold=2)
 
 

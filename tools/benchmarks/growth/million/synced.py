@@ -110,7 +110,7 @@ def _fail_over(fleet: Fleet[BulkZone], console: ConsoleProbe, steady_s: float) -
     yield "failover_leader_s", time.monotonic() - started_s
     # Under load, there may be no moment at which all zones are in sync.
     for zone in fleet.zones:
-        fleet.wait_for([zone], lambda each: each.dials > dials[each] and each.is_in_sync(), "reconnect")
+        fleet.wait_for([zone], lambda zone: zone.dials > dials[zone] and zone.is_in_sync(), "reconnect")
     yield "failover_synced_s", time.monotonic() - started_s
     yield ("after_failover_cores", used_cores([fleet.deployment.controller(ROOT, STANDBY)], steady_s)[0])
 

@@ -32,12 +32,12 @@ async def rbac_root(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def grant(
-    served: Controller, role: options_pb2.Role, domain: str, by: Any = ADMIN, **fields: Any
+    controller: Controller, role: options_pb2.Role, domain: str, by: Any = ADMIN, **fields: Any
 ) -> access_pb2.RoleBinding:
     request = access_pb2.CreateRoleBindingRequest(
         domain=domain, binding_id="b1", spec=access_pb2.RoleBindingSpec(role=role, members=["user:alice"]), **fields
     )
-    binding: access_pb2.RoleBinding = (await served.stub.CreateRoleBinding(request, **by)).binding
+    binding: access_pb2.RoleBinding = (await controller.stub.CreateRoleBinding(request, **by)).binding
     return binding
 
 
@@ -87,10 +87,10 @@ async def test_deleting_a_binding_revokes_access_and_closes_streams(rbac_root: C
     )
 
     await rbac_root.stub.CreatePolicy(policy_in("region-a"), **ADMIN)
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         async with asyncio.timeout(DEADLINE_S):
             await watch.read()
-    assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    assert exc_info.value.code() is grpc.StatusCode.PERMISSION_DENIED
     request = policy_pb2.ListPoliciesRequest(domain="region-a")
     code, _, _ = await expect_rpc_error(rbac_root.stub.ListPolicies(request, **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
@@ -214,8 +214,8 @@ async def test_callers_can_query_their_identity_and_permissions(rbac_root: Contr
         request = access_pb2.CheckAccessRequest(method=method, domain=domain)
         mine = await rbac_root.stub.CheckAccess(request, **ALICE)
         request.principal = "user:alice"
-        told = await rbac_root.stub.CheckAccess(request, **ADMIN)
-        assert mine.allowed == told.allowed == good
+        reply = await rbac_root.stub.CheckAccess(request, **ADMIN)
+        assert mine.allowed == reply.allowed == good
         assert bool(mine.reason) != good
     other = access_pb2.CheckAccessRequest(method=method, domain="region-a", principal="user:bob")
     code, _, _ = await expect_rpc_error(rbac_root.stub.CheckAccess(other, **ALICE))

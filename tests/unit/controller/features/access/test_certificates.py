@@ -27,9 +27,9 @@ from tools.lab.channels import served_certificate
 class ReloadingListener:
     """A listener whose files are followed."""
 
-    def __init__(self, tree: CertificateTree, held: ReloadedCredentials, address: str) -> None:
+    def __init__(self, tree: CertificateTree, credentials: ReloadedCredentials, address: str) -> None:
         self.tree = tree
-        self.held = held
+        self.held = credentials
         self.address = address
 
     def renew(self) -> None:
@@ -42,14 +42,14 @@ async def reloading_listener(
     certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ReloadingListener]:
     monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.01)
-    held = ReloadedCredentials(certificate_tree.controller("global"))
-    authenticator = CertificateAuthenticator(held, root_controller().state)
+    credentials = ReloadedCredentials(certificate_tree.controller("global"))
+    authenticator = CertificateAuthenticator(credentials, root_controller().state)
     server = grpc.aio.server()
-    port = server.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
+    port = server.add_secure_port("127.0.0.1:0", ListenerTls(credentials).credentials())
     await server.start()
     address = f"127.0.0.1:{port}"
     running = asyncio.create_task(CertificateReloader(authenticator, Changes(), [address]).run())
-    yield ReloadingListener(certificate_tree, held, address)
+    yield ReloadingListener(certificate_tree, credentials, address)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     await server.stop(0)

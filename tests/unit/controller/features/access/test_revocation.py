@@ -44,11 +44,11 @@ ONE = "a1" * 32
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with region-a below it."""
-    async with serve_root(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as served:
+    async with serve_root(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as controller:
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = ROOT
-        await served.stub.CreateDomain(creation, **ADMIN)
-        yield served
+        await controller.stub.CreateDomain(creation, **ADMIN)
+        yield controller
 
 
 def revoke_request(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
@@ -61,8 +61,8 @@ def of_node(name: str = "n1", **fields: Any) -> revocation_pb2.RevokeCertificate
     return request
 
 
-async def revoke(served: Controller, request: revocation_pb2.RevokeCertificateRequest) -> Any:
-    return (await served.stub.RevokeCertificate(request, **ADMIN)).revocation
+async def revoke(controller: Controller, request: revocation_pb2.RevokeCertificateRequest) -> Any:
+    return (await controller.stub.RevokeCertificate(request, **ADMIN)).revocation
 
 
 async def test_owner_and_expiry_are_read_from_the_certificate(
@@ -148,7 +148,7 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
     async def ids(**fields: Any) -> list[str]:
         request = revocation_pb2.ListRevocationsRequest(**fields)
         reply = await controller.stub.ListRevocations(request, **ADMIN)
-        return [each.id for each in reply.revocations]
+        return [revocation.id for revocation in reply.revocations]
 
     both = [f"identity-node-{name}" for name in ("n2", "n1")]
     await until(lambda: time.time() >= now_s + 1)

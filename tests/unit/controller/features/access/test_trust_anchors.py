@@ -79,7 +79,7 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     assert not list(find_ca_mismatches(top.replica.config, state))
     top.keep(ROOT, top.foreign(), top.authority(ROOT))
     await publish_root_ca_if_missing(top.replica, top.replica.journal())
-    settings = [each.setting for each in find_ca_mismatches(top.replica.config, state)]
+    settings = [mismatch.setting for mismatch in find_ca_mismatches(top.replica.config, state)]
     assert settings == ["trust.certificate_authority"]
     file.path.unlink()
     await publish_root_ca_if_missing(top.replica, top.replica.journal())
@@ -90,12 +90,12 @@ async def test_unusable_ca_file_is_rejected_with_its_path(top: Top) -> None:
     file = CaFile(ROOT, top.certificates.authority_file(ROOT))
     zone = create_child_ca(top.authority(ROOT), "zone", top.now)
     many = [top.authority(ROOT)] * (MAX_CAS + 1)
-    for said, pem in (
+    for expected_text, pem in (
         ("invalid PEM certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
         ("expected 1 to 4", to_pem([zone.certificate])),
-        ("expected 1 to 4", to_pem(each.certificate for each in many)),
+        ("expected 1 to 4", to_pem(authority.certificate for authority in many)),
         ("root", to_pem(top.foreign().intermediates)),
     ):
         write_file(file.path, pem, private=False)
-        with pytest.raises(ConfigError, match=f"{file.path.name}.*{said}"):
+        with pytest.raises(ConfigError, match=f"{file.path.name}.*{expected_text}"):
             read_ca_file(file, top.replica.credentials)

@@ -13,8 +13,8 @@ from tools.lab.waiting import until
 CVE = "CVE-2099-44228"
 
 
-async def import_advisories(place: Controller, *records: bytes, **call: Any) -> None:
-    await import_feed(place.stub, build_zip(records), **call)
+async def import_advisories(controller: Controller, *records: bytes, **call: Any) -> None:
+    await import_feed(controller.stub, build_zip(records), **call)
 
 
 async def wait_for_complete_reply(method: Any, request: Any, **call: Any) -> Any:
@@ -28,20 +28,20 @@ async def wait_for_complete_reply(method: Any, request: Any, **call: Any) -> Any
     return await until(reply, "a settled reply")
 
 
-async def list_vulnerabilities(place: Controller, **fields: Any) -> Any:
-    await place.idle()
-    return await wait_for_complete_reply(place.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
+async def list_vulnerabilities(controller: Controller, **fields: Any) -> Any:
+    await controller.idle()
+    return await wait_for_complete_reply(controller.stub.ListVulnerabilities, pb.ListVulnerabilitiesRequest(**fields))
 
 
-async def get_exposures(place: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
-    await place.idle()
+async def get_exposures(controller: Controller, id_: str = CVE, **fields: Any) -> dict[str, str]:
+    await controller.idle()
     request = pb.FindVulnerableNodesRequest(vulnerability=id_, **fields)
-    nodes = (await wait_for_complete_reply(place.stub.FindVulnerableNodes, request)).nodes
+    nodes = (await wait_for_complete_reply(controller.stub.FindVulnerableNodes, request)).nodes
     return {n.node: artifact_pb2.Exposure.Name(n.exposure).removeprefix("EXPOSURE_") for n in nodes}
 
 
 def gaps_in(reply: Any) -> dict[str, int]:
-    return {each.reason: each.nodes for each in reply.coverage.gaps}
+    return {gap.reason: gap.nodes for gap in reply.coverage.gaps}
 
 
 async def wait_for_items(root: Controller, count: int, saying: str = "") -> list[Any]:
@@ -54,4 +54,4 @@ async def wait_for_items(root: Controller, count: int, saying: str = "") -> list
         return reply if reply.complete and len(reply.items) == count and saying in texts else None
 
     reply = await until(matching, f"{count} items that say {saying!r}")
-    return sorted(reply.items, key=lambda each: each.title)
+    return sorted(reply.items, key=lambda item: item.title)

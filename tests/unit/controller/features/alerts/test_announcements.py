@@ -214,7 +214,7 @@ def test_more_severe_item_is_sent_even_if_the_record_is_full() -> None:
         ]
         for _ in range(10):  # What was sent leaves room for more.
             announced.enqueue(
-                [(WebhookEventType.STARTED, each, each.id) for each in items if each.id not in announced.open_items],
+                [(WebhookEventType.STARTED, item, item.id) for item in items if item.id not in announced.open_items],
                 1_000,
             )
             announced.pending_messages.clear()

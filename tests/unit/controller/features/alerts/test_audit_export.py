@@ -10,20 +10,20 @@ from souverix.v1 import audit_pb2
 
 
 def entry(**record: object) -> audit_pb2.AuditEntry:
-    made = audit_pb2.AuditEntry(
+    entry = audit_pb2.AuditEntry(
         domain="edge-a1",
         controller="region-a-control",
         incarnation="2",
         sequence=7,
         record=audit_pb2.AuditRecord(**record),  # type: ignore[arg-type]
     )
-    made.time.FromMilliseconds(1_700_000_000_250)
-    return made
+    entry.time.FromMilliseconds(1_700_000_000_250)
+    return entry
 
 
 def test_message_has_a_length_prefix_and_an_rfc_5424_header() -> None:
-    told = entry(principal="user:alice", outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
-    length, message = encode_audit_entry(told).decode("ascii").split(" ", 1)
+    audit_record = entry(principal="user:alice", outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
+    length, message = encode_audit_entry(audit_record).decode("ascii").split(" ", 1)
     assert len(message) == int(length)
     header, text = message[: message.index("{")], message[message.index("{") :]
     # Facility 13 (log audit), severity 4 (warning).
@@ -39,8 +39,8 @@ def test_non_ascii_text_is_preserved() -> None:
 
 
 def test_oversized_entry_is_truncated_and_flagged() -> None:
-    told = entry(action="test", message="m" * 20_000, details={"key": "d" * 20_000})
-    message = encode_audit_entry(told)
+    audit_record = entry(action="test", message="m" * 20_000, details={"key": "d" * 20_000})
+    message = encode_audit_entry(audit_record)
     assert len(message) < MAX_MESSAGE_BYTES
     document = json.loads(message[message.index(b"{") :])
     assert document["shortened"]

@@ -110,12 +110,12 @@ async def test_lists_are_filtered_paginated_and_ordered_by_score(root: Controlle
         await write_link_state(root, node, DISCONNECTED, ago_s=number * 3600)
     await write_link_state(root, "z1", DISCONNECTED, "edge-a1")
     found = await wait_for_items(root, lambda found: len(found) == 4)
-    assert [each.resource for each in found] == ["nodes/n3", "nodes/n2", "nodes/n1", "nodes/z1"]
+    assert [record.resource for record in found] == ["nodes/n3", "nodes/n2", "nodes/n1", "nodes/z1"]
     first = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(page_size=3))
-    assert [each.resource for each in first.items] == ["nodes/n3", "nodes/n2", "nodes/n1"]
+    assert [item.resource for item in first.items] == ["nodes/n3", "nodes/n2", "nodes/n1"]
     second = attention_pb2.ListAttentionItemsRequest(page_size=3, page_token=first.next_page_token)
     rest = await root.stub.ListAttentionItems(second)
-    assert [each.resource for each in rest.items] == ["nodes/z1"]
+    assert [item.resource for item in rest.items] == ["nodes/z1"]
     assert not rest.next_page_token
     assert [e.resource for e in await list_items(root, domain="edge-a1")] == ["nodes/z1"]
     assert len(await list_items(root, domain=ROOT)) == 3
@@ -133,7 +133,7 @@ async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.Mo
     request = attention_pb2.ListAttentionItemsRequest(page_size=1000)
     first = await root.stub.ListAttentionItems(request)
     rest = await list_items(root, page_token=first.next_page_token)
-    assert [each.id for each in (*first.items, *rest)] == [each.id for each in many]
+    assert [item.id for item in (*first.items, *rest)] == [item.id for item in many]
     assert first.total_size == len(many)
 
 
@@ -169,8 +169,8 @@ async def test_nodes_with_the_same_cause_are_grouped_into_one_item(root: Control
     for node in nodes[:10]:
         await write_link_state(root, node, LIVE)
     found = await wait_for_items(root, lambda found: len(found) == 15)
-    assert {each.node_count for each in found} == {1}
-    assert all(each.cause.startswith("disconnected") for each in found)
+    assert {item.node_count for item in found} == {1}
+    assert all(item.cause.startswith("disconnected") for item in found)
 
 
 async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) -> None:
@@ -222,8 +222,8 @@ async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> 
     key = Key(ROOT, item.name, ATTENTION_MARK)
 
     def taken_back() -> bool:
-        held = root.replica.state.winner(key)
-        return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
+        winner = root.replica.state.winner(key)
+        return winner is not None and winner.body().state == attention_pb2.ATTENTION_STATE_OPEN
 
     await wait_for_items(root, lambda _: taken_back())
     await write_node_record(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
@@ -244,7 +244,7 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
     await root.stub.MarkAttentionItem(acknowledge_request(item, request_id="r1"))
     again = await root.stub.MarkAttentionItem(acknowledge_request(item, request_id="r1"))
     assert again.receipt.repeated_request
-    audited = [each.write.body() for each in root.replica.state.audits]
+    audited = [entry.write.body() for entry in root.replica.state.audits]
     made = [r for r in audited if r.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED]
     assert (made[-1].action, made[-1].resource) == (
         "souverix.v1.AttentionService/MarkAttentionItem",
@@ -298,7 +298,7 @@ async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Control
             exit_condition="firmware 2.1.3",
         )
     )
-    kinds = {each.kind: each.cause for each in await list_items(root)}
+    kinds = {item.kind: item.cause for item in await list_items(root)}
     assert "firmware differs" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
     assert "firmware 2.1.3" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
 

@@ -119,10 +119,10 @@ def test_planned_transfer_is_reported_as_stuck_after_a_timeout() -> None:
 
 def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     root, _ = tree()
-    told = audit_pb2.AuditRecord(
+    audit_record = audit_pb2.AuditRecord(
         action="superseded.write", details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"}
     )
-    write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, told, principal="controller:x"))
+    write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, audit_record, principal="controller:x"))
     result = check_late_write(context(root, root.now_ms), ROOT, write)
     (found,) = result.conditions
     assert (found.kind, found.domain, found.subject) == (AUTHORITY_MISMATCH, ZONE, "controllers/old-control")
@@ -131,6 +131,6 @@ def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     assert check_late_write(context(root, result.requeue_at_ms), ROOT, write) == CheckResult()
     before_ms = found.since_ms - 1
     assert check_late_write(context(root, before_ms), ROOT, write) == CheckResult((), found.since_ms)
-    other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
+    other = audit_pb2.AuditRecord(action="about superseded.write", details=audit_record.details)
     note = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, other, principal="controller:x"))
     assert check_late_write(context(root, root.now_ms), ROOT, note) == CheckResult()

@@ -12,7 +12,7 @@ NOW_S = 1_800_000_000.0
 
 
 @pytest.mark.parametrize(
-    ("backups", "said"),
+    ("backups", "expected_text"),
     [
         (BackupSignal(None, DAY_S), ""),
         (BackupSignal(NOW_S - DAY_S - 60, DAY_S), ""),
@@ -21,9 +21,9 @@ NOW_S = 1_800_000_000.0
         (BackupSignal(NOW_S, DAY_S, "the disk is full"), "failed: the disk is full"),
     ],
 )
-def test_failed_and_overdue_backups_raise_items(backups: BackupSignal, said: str) -> None:
+def test_failed_and_overdue_backups_raise_items(backups: BackupSignal, expected_text: str) -> None:
     found = list(check_backups("a-control", "a", backups, int(NOW_S * 1000)))
-    assert bool(found) == bool(said)
+    assert bool(found) == bool(expected_text)
     for condition in found:
         assert (condition.kind, condition.subject) == (BACKUP_OVERDUE, "controllers/a-control")
-        assert said in condition.message
+        assert expected_text in condition.message

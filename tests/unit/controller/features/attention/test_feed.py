@@ -232,9 +232,9 @@ async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(root: Control
         assert reply.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
         assert reply.item.mark.occurrence_time.ToMilliseconds() == 5000
         assert reply.item.cause == "reports wait"
-        held = root.replica.state.winner(Key(ZONE, request.name, ATTENTION_MARK))
-        assert held is not None
-        assert held.principal == "user:alice"
+        winner = root.replica.state.winner(Key(ZONE, request.name, ATTENTION_MARK))
+        assert winner is not None
+        assert winner.principal == "user:alice"
         with pytest.raises(NotFound):
             await served.mark_attention_item(request, Caller("user:alice", "here"))
         request.seen.resource = "nodes/other"

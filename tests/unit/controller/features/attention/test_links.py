@@ -136,10 +136,10 @@ def test_child_near_its_limit_is_reported_before_it_is_throttled(
     signal: LimitSignal, severity: Severity | None
 ) -> None:
     found = list(check_limits(signal, REGION, 0))
-    assert [each.severity for each in found] == ([severity] if severity else [])
-    for each in found:
-        assert (each.kind, each.domain, each.subject) == (CHILD_LIMIT, REGION, f"domains/{ZONE}")
-        assert all(reason in each.message for reason in signal.throttle_reasons)
+    assert [condition.severity for condition in found] == ([severity] if severity else [])
+    for condition in found:
+        assert (condition.kind, condition.domain, condition.subject) == (CHILD_LIMIT, REGION, f"domains/{ZONE}")
+        assert all(reason in condition.message for reason in signal.throttle_reasons)
 
 
 def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
@@ -158,8 +158,8 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
-    assert {each.kind for each in found} == {STREAM_WAITING}
-    assert {each.domain for each in found} == {"region-b"}
+    assert {condition.kind for condition in found} == {STREAM_WAITING}
+    assert {condition.domain for condition in found} == {"region-b"}
     assert "cannot be applied yet" in found[0].message
 
 

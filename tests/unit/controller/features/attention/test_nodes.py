@@ -312,8 +312,8 @@ def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node
 
 def test_rejected_release_is_reported_once_regardless_of_desired_state(node: Node) -> None:
     update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
-    refused = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
-    component = {"name": "gateway", "updates": [update], "verification": refused}
+    rejection = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
+    component = {"name": "gateway", "updates": [update], "verification": rejection}
     node.report(components=[*running_app("2.0.0"), component])
     (found,) = node.check().conditions
     assert found.message == "the node rejected gateway 6.6: it is not signed"
@@ -336,7 +336,7 @@ def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
             "update_time": timestamp(START_MS + HOUR_MS),
         }
         node.report(components=[*running_app("2.0.0"), {"name": "gateway", "updates": [update]}])
-        return [each for each in node.check().conditions if each.kind is UPDATE_FAILED]
+        return [condition for condition in node.check().conditions if condition.kind is UPDATE_FAILED]
 
     node.desire("2.0.1")
     (found,) = report("ROLLED_BACK")

@@ -36,19 +36,19 @@ class Queues:
             self.columns.put(node, NodeSummary("a"))
 
     def change_node(self, row: int, kind: AttentionKind) -> Condition:
-        chance = self.chance
-        relay = chance.choice(NODES[:2]) if row > 1 and chance.random() < 0.1 else ""
-        domain, severity = chance.choice("aaaab"), chance.choice(list(Severity))
+        rng = self.chance
+        relay = rng.choice(NODES[:2]) if row > 1 and rng.random() < 0.1 else ""
+        domain, severity = rng.choice("aaaab"), rng.choice(list(Severity))
         self.columns.put(NODES[row], NodeSummary(domain, relay=relay))
         relay = f"nodes/{relay}" if relay and kind is not NODE_UNHEALTHY else ""
-        subject, since_ms = f"nodes/{NODES[row]}", chance.randrange(4)
+        subject, since_ms = f"nodes/{NODES[row]}", rng.randrange(4)
         return Condition(kind, domain, subject, severity, since_ms, "", "", nodes=1, relay=relay)
 
     def step(self) -> None:
-        chance = self.chance
-        kind, prefix = chance.choice(list(PREFIXES.items()))
-        rows = np.array(sorted(chance.sample(range(len(NODES)), chance.choice([1, 4, 14]))))
-        is_bulk, is_resolved = chance.random() < 0.8, chance.random() < 0.3
+        rng = self.chance
+        kind, prefix = rng.choice(list(PREFIXES.items()))
+        rows = np.array(sorted(rng.sample(range(len(NODES)), rng.choice([1, 4, 14]))))
+        is_bulk, is_resolved = rng.random() < 0.8, rng.random() < 0.3
         found = [self.change_node(row, kind) for row in rows]
         for condition in found:
             source = prefix + condition.subject
@@ -58,7 +58,7 @@ class Queues:
         if is_bulk and is_resolved:
             self.packed.clear_rows(prefix, rows)
         elif is_bulk:
-            severities, since_ms = np.array([(each.severity, each.since_ms) for each in found]).T
+            severities, since_ms = np.array([(condition.severity, condition.since_ms) for condition in found]).T
             self.packed.put_rows(prefix, kind, rows, severities, since_ms)
 
 

@@ -59,12 +59,12 @@ async def test_historical_items_match_the_list_at_that_time(root: Controller) ->
     await write_link_state(root, "gone", LIVE, ago_s=0)
     await write_link_state(root, "later", DISCONNECTED)
     await write_node_record(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("2.0")))
-    await wait_for_items(root, lambda found: [each.resource for each in found] == ["nodes/later"])
+    await wait_for_items(root, lambda found: [item.resource for item in found] == ["nodes/later"])
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/drifts"))
 
     past = await list_items(root, states=ANY_STATE, as_of_time=then)
     assert list(map(without_time_fields, past)) == list(map(without_time_fields, before))
-    assert {each.state for each in past} == set(ANY_STATE)
+    assert {item.state for item in past} == set(ANY_STATE)
 
 
 async def test_kinds_that_cannot_be_derived_from_the_log_are_reported(root: Controller) -> None:

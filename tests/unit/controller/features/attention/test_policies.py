@@ -33,8 +33,8 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     """Checks the policies that the last commit touched, and returns the next step by kind."""
     assert tree.last_applied is not None
     tracker, context = start_tracker(tree, own_domain)
-    results = (tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied))
-    return {each.kind.name: each.next_step for result in results for each in result.conditions}
+    results = (tracker.evaluate(context, source) for source in tracker.affected_sources(tree.last_applied))
+    return {condition.kind.name: condition.next_step for result in results for condition in result.conditions}
 
 
 def edit(tree: MemoryController, domain: str = ROOT, policy: str = "base", **spec: Any) -> list[str]:

@@ -31,8 +31,8 @@ def condition(
 
 
 def put(queue: AttentionQueue, *conditions: Condition) -> None:
-    for each in conditions:
-        queue.put(each.subject, [each])
+    for condition in conditions:
+        queue.put(condition.subject, [condition])
     queue.refresh()
 
 
@@ -40,8 +40,8 @@ def sorted_items(queue: AttentionQueue) -> list[QueueItem]:
     return sorted(queue.items(), key=lambda item: item.id)
 
 
-def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
-    return AttentionQueue(lambda subject: [c for c in told if c.subject == subject], group_threshold)
+def a_queue(*conditions: Condition, group_threshold: int = 3) -> AttentionQueue:
+    return AttentionQueue(lambda subject: [c for c in conditions if c.subject == subject], group_threshold)
 
 
 def test_condition_has_an_item_until_it_is_resolved() -> None:
@@ -95,9 +95,9 @@ def test_group_stays_correct_as_members_are_added_and_removed() -> None:
 
 
 def test_shrinking_group_splits_into_individual_items() -> None:
-    told = [condition(n, 10 + n) for n in range(5)]
-    queue = a_queue(*told)
-    put(queue, *told)
+    conditions = [condition(n, 10 + n) for n in range(5)]
+    queue = a_queue(*conditions)
+    put(queue, *conditions)
     assert len(sorted_items(queue)) == 1
     for node in (0, 1):
         queue.put(f"nodes/n{node:03}", [])
@@ -158,17 +158,17 @@ def test_items_depend_only_on_the_latest_conditions_from_each_source(
 ) -> None:
     """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no fact dates."""
     last: dict[str, list[Condition]] = {}
-    told: dict[str, list[Condition]] = {}
-    live = AttentionQueue(lambda subject: told.get(subject, []), 3)
+    conditions: dict[str, list[Condition]] = {}
+    live = AttentionQueue(lambda subject: conditions.get(subject, []), 3)
     for node, kind, since_ms, severity in history:
         subject = f"nodes/n{node:03}"
         found = [condition(node, since_ms, kind, severity)] if kind is not None else []
-        told[subject] = last[subject] = found
+        conditions[subject] = last[subject] = found
         live.put(subject, found)
         if chance.random() < 0.5:
             live.refresh()
     live.refresh()
-    rebuilt = AttentionQueue(lambda subject: told.get(subject, []), 3)
+    rebuilt = AttentionQueue(lambda subject: conditions.get(subject, []), 3)
     order = list(last)
     chance.shuffle(order)
     for subject in order:
@@ -195,7 +195,7 @@ def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQu
 
 def test_offline_relay_has_one_item_until_it_reconnects() -> None:
     relay, stays_away, returns, direct = (away(0, kind=NODE_DISCONNECTED), away(1, 0), away(2, 0), away(3))
-    current = {each.subject: each for each in (stays_away, relay, returns, direct)}
+    current = {condition.subject: condition for condition in (stays_away, relay, returns, direct)}
     queue = queue_of(current, 20)
     put(queue, *current.values())
     items = {item.subject: item for item in queue.items()}
@@ -241,7 +241,7 @@ def test_each_offline_node_is_counted_once_regardless_of_history(
 @pytest.mark.parametrize("group_threshold", [1, 20])
 def test_relay_item_has_the_severity_of_the_nodes_behind_it(group_threshold: int) -> None:
     urgent = replace(away(1, 0), severity=Severity.HIGH)
-    current = {each.subject: each for each in (away(0), urgent, away(2, 0), away(3))}
+    current = {condition.subject: condition for condition in (away(0), urgent, away(2, 0), away(3))}
     queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     assert [item.severity for item in queue.items() if item.nodes > 1] == [Severity.HIGH]
@@ -251,7 +251,7 @@ def test_relay_item_has_the_severity_of_the_nodes_behind_it(group_threshold: int
 
 @pytest.mark.parametrize("group_threshold", [1, 20])
 def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_threshold: int) -> None:
-    current = {each.subject: each for each in (away(0), away(1, 0), away(2, 0), away(3))}
+    current = {condition.subject: condition for condition in (away(0), away(1, 0), away(2, 0), away(3))}
     queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     nodes = {away(number).subject for number in (1, 3, 9)}

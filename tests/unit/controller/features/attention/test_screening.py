@@ -98,7 +98,7 @@ class FeedHarness(Follower):
 
     def write(self, subjects: list[str], *values: tuple[Aspect, Any]) -> None:
         writes = [(ROOT, subject, *value) for subject in subjects for value in values]
-        self.controller.submit(lambda p: [p.write(*each, principal="user:a") for each in writes])
+        self.controller.submit(lambda p: [p.write(*write, principal="user:a") for write in writes])
         self.follow()
 
 

@@ -50,10 +50,10 @@ POLICY = f"domains/{ROOT}/attestation-policy"
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
+    async with serve_root(tmp_path) as controller:
         for node in ("n1", "n2"):
-            await served.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id=node))
-        yield served
+            await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id=node))
+        yield controller
 
 
 async def refuses(code: grpc.StatusCode, call: Any, **metadata: str) -> None:
@@ -154,7 +154,7 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Contro
     shown = node.trust.runtime_attestation
     assert (shown.integrity_state, shown.reason) == (VERIFIED, "AS_EXPECTED")
     assert shown.last_verified_time == shown.initial_time
-    assert [each.reason for each in node.trust.reasons] == ["NOT_REPORTED", "HARDWARE_UNKNOWN"]
+    assert [reason.reason for reason in node.trust.reasons] == ["NOT_REPORTED", "HARDWARE_UNKNOWN"]
     await record(controller, 2)
     node = (await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     assert node.trust.runtime_attestation.integrity_state == FAILED
@@ -183,7 +183,7 @@ async def test_history_contains_state_changes_but_not_renewals(controller: Contr
     for number in (1, 1, 2, 1):
         await record(controller, number)
     reply = await controller.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["attestation"]))
-    shown = [each.record.document["state"] for each in reply.events if "renewal" not in each.record.document]
+    shown = [event.record.document["state"] for event in reply.events if "renewal" not in event.record.document]
     words = ["VERIFIED", "FAILED", "VERIFIED"]
     assert shown == [f"INTEGRITY_STATE_{word}" for word in words]
     changes = await controller.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_ATTESTATION"]))
@@ -210,7 +210,7 @@ async def test_accepting_measurements_requires_their_current_digest(controller: 
     )
     reply = await accept(controller, failed.measurements_digest)
     held = reply.attestation
-    assert [(each.register, each.value) for each in held.baseline.registers] == [("r", register_value(2))]
+    assert [(register.register, register.value) for register in held.baseline.registers] == [("r", register_value(2))]
     assert held.baseline.public_key == KEY
     assert held.baseline.reason == "the new release"
     # It is for the next statement to verify the node; that is demanded.
@@ -323,7 +323,7 @@ async def test_resetting_the_agent_key_also_resets_the_attester_key(controller: 
     await controller.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="disk lost"))
     held = (await read(controller)).baseline
     assert not held.public_key
-    assert [each.register for each in held.registers] == ["r"]
+    assert [register.register for register in held.registers] == ["r"]
 
 
 async def test_unresponsive_node_is_listed_as_unknown(controller: Controller) -> None:

@@ -43,7 +43,7 @@ class Auditor:
         async def send(message: Any) -> Any:
             sent = iter([message]) if described.client_streaming else message
             call = getattr(self.stub, method)(sent, metadata=tuple(metadata))
-            return [each async for each in call] if described.server_streaming else await call
+            return [reply async for reply in call] if described.server_streaming else await call
 
         if method not in READS:
             await check_required(send, request)
@@ -63,7 +63,10 @@ class Auditor:
         assert "/" in record.resource
         if "name" in fields and not fields["name"].startswith("conflicts/"):
             assert record.resource == fields["name"]
-        changes = [f"{each.field}: {each.old_value} -> {each.new_value}" for each in record.changes]
-        assert method in WITHOUT_VALUES or any(change in each for each in changes)
+        changes = [
+            f"{field_change.field}: {field_change.old_value} -> {field_change.new_value}"
+            for field_change in record.changes
+        ]
+        assert method in WITHOUT_VALUES or any(change in entry for entry in changes)
         self.checked.add(method)
         return reply

@@ -305,10 +305,10 @@ async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(top: C
     assert "invalid signature" in found[AUDIT]
 
 
-async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
+async def hash_of_stream_before(root: Controller, run: Any) -> bytes:
     """The chain hash of a run's stream before the run."""
     chain_hash = chain_start(stream_from_message(run.stream))
-    for commit in await top.replica.read_commits(0, 1 << 20):
+    for commit in await root.replica.read_commits(0, 1 << 20):
         for other in commit.runs:
             if other.stream == run.stream and other.first_sequence < run.first_sequence:
                 chain_hash = extend_chain(chain_hash, other.events)

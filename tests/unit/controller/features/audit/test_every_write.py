@@ -56,7 +56,7 @@ OF_CERTIFICATES = {
 DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
 
 
-async def write_nodes(check: Auditor, top: Controller) -> None:
+async def write_nodes(check: Auditor, root: Controller) -> None:
     n1 = {"name": "nodes/n1"}
     await check("CreateNode", "create", "region:  -> eu", node_id="n1", spec={"region": "eu"})
     await check("BatchCreateNodes", "create", "exists:  -> true", items=[{"node_id": "n2"}, {"node_id": "n3"}])
@@ -78,9 +78,9 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
     await check("CancelCommand", "cancel", "command_cancel", name=issued.command.name)
     await check("AttestNode", "attest", "attestation_trigger", **n1)
     measured = ATTESTATION.message(measurements_digest=DIGEST, public_key=bytes(32))
-    await top.write(Key("global", "nodes/n1", ATTESTATION), measured)
+    await root.write(Key("global", "nodes/n1", ATTESTATION), measured)
     await check("AcceptMeasurements", "accept", "attestation_baseline", **n1, measurements_digest=DIGEST)
-    await top.write(Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1"))
+    await root.write(Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1"))
     await check("ResetAgentKey", "reset-key", "key_id: k1 -> ", **n1)
     await check(
         "TransitionNode",
@@ -90,7 +90,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         transition="LIFECYCLE_TRANSITION_QUARANTINE",
         exit_condition="seen",
     )
-    await top.clock.advance(seconds=5)
+    await root.clock.advance(seconds=5)
     item = (await check.call("ListAttentionItems")).items[0]
     await check(
         "MarkAttentionItem", "acknowledge", "-> ACKNOWLEDGED", name=item.name, state="ATTENTION_STATE_ACKNOWLEDGED"
@@ -168,29 +168,29 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     await check("DeletePayload", "delete", "true ->", digest=DIGEST)
 
 
-async def write_federation(check: Auditor, top: Controller, federation: UnlinkedFederation) -> None:
-    zone = await federation.start_below(top, "z-control", "z", master=top.name)
+async def write_federation(check: Auditor, root: Controller, federation: UnlinkedFederation) -> None:
+    zone = await federation.start_below(root, "z-control", "z", master=root.name)
 
-    await top.create_policy("z", "p")
+    await root.create_policy("z", "p")
     await zone.write(Key("z", "policies/p", POLICY), POLICY.message(version="v2"), unconfirmed=True)
     at_zone = Auditor(zone.stub)
-    pieces = await at_zone("ExportBundle", "export", "", audience=top.name)
+    pieces = await at_zone("ExportBundle", "export", "", audience=root.name)
     check.checked |= at_zone.checked
-    await check("ImportBundle", "import", "", data=b"".join(each.data for each in pieces))
-    await until(lambda: top.audited("conflict.recorded"), "the conflict")
-    [recorded] = top.audited("conflict.recorded")
+    await check("ImportBundle", "import", "", data=b"".join(piece.data for piece in pieces))
+    await until(lambda: root.audited("conflict.recorded"), "the conflict")
+    [recorded] = root.audited("conflict.recorded")
     assert recorded.origin == audit_pb2.AUDIT_ORIGIN_CONFLICT
-    assert [(each.old_value, each.new_value) for each in recorded.changes] == [("v2", "v1")]
+    assert [(change.old_value, change.new_value) for change in recorded.changes] == [("v2", "v1")]
     [conflict] = (await check.call("ListConflicts")).conflicts
     lost = zone.state.siblings(Key("z", "policies/p", POLICY))[0]
     await check(
         "RestoreConflictValue", "restore", "v1 -> v2", name=conflict.name, controller=zone.name, sequence=lost.sequence
     )
 
-    await top.create_policy("z", "q")
+    await root.create_policy("z", "q")
     await zone.write(Key("z", "policies/q", POLICY), POLICY.message(priority=7), unconfirmed=True)
-    await top.receive_from(zone)
-    await until(lambda: len(top.audited("conflict.recorded")) == 2, "the second conflict")
+    await root.receive_from(zone)
+    await until(lambda: len(root.audited("conflict.recorded")) == 2, "the second conflict")
     [conflict] = (await check.call("ListConflicts", states=["CONFLICT_STATE_OPEN"])).conflicts
     await check("MergeConflict", "merge", "-> 7", name=conflict.name)
 
@@ -198,7 +198,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Unlinked
     events = [event_pb2.Event(stamp=1, subject="nodes/n9", inventory={}).SerializeToString()]
     sealed = seal(key, stream, 1, extend_chain(chain_start(stream), events))
     run = event_pb2.Run(stream=stream_to_message(stream), first_sequence=1, events=events, seal=sealed)
-    await top.submit(lambda proposal: proposal.receive(zone.name, run))
+    await root.submit(lambda proposal: proposal.receive(zone.name, run))
     [batch] = (await check.call("ListUnappliedBatches")).batches
     await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=batch.name, decision="BATCH_DECISION_ACCEPT")
 
@@ -217,20 +217,20 @@ async def write_federation(check: Auditor, top: Controller, federation: Unlinked
     await check("RevokeController", "revoke", "stream_sealed", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
-    chain = [sign_succession([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
+    chain = [sign_succession([], root.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
     await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
-    await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
+    await check("PrepareSigningKey", "prepare", f"{root.signer.key_id} ->")
 
 
 async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSigner) -> None:
     async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
-        top = await federation.start_root()
-        check = Auditor(top.stub)
-        await write_nodes(check, top)
+        root = await federation.start_root()
+        check = Auditor(root.stub)
+        await write_nodes(check, root)
         await write_resources(check, builder)
-        await write_federation(check, top, federation)
-        await check("ReplayLog", "replay", "", controller=top.state.controller)
+        await write_federation(check, root, federation)
+        await check("ReplayLog", "replay", "", controller=root.state.controller)
     assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
 
 

@@ -57,11 +57,11 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
         yield top
 
 
-async def list_audit_records(place: Controller, user: str = "", **filters: Any) -> list[audit_pb2.AuditRecord]:
-    reply = await call_rpc(place, "ListAuditEntries", user, **filters)
-    records = [each.record for each in reply.entries]
+async def list_audit_records(controller: Controller, user: str = "", **filters: Any) -> list[audit_pb2.AuditRecord]:
+    reply = await call_rpc(controller, "ListAuditEntries", user, **filters)
+    records = [entry.record for entry in reply.entries]
     if token := reply.next_page_token:
-        records += await list_audit_records(place, user, **filters | {"page_token": token})
+        records += await list_audit_records(controller, user, **filters | {"page_token": token})
     return records
 
 
@@ -71,7 +71,7 @@ async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(t
         await ctl("set", "policy", "north/radio", "--config", f"app:tx.power={power}", "--reason", "Störung 100%", *at)
     day = (await call_rpc(top, "ListAuditEntries")).entries[0].time.ToDatetime().date()
 
-    ran = await ctl("get", "audit", "--resource", "north/radio", "--on", str(day), *at)
+    result = await ctl("get", "audit", "--resource", "north/radio", "--on", str(day), *at)
 
     for part in (
         "user:tester",
@@ -80,7 +80,7 @@ async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(t
         "Störung 100%",
         "configuration.tx.power: 10 -> 20",
     ):
-        assert part in ran.out.splitlines()[1]
+        assert part in result.out.splitlines()[1]
     mistyped = await ctl("get", "audit", "--resource", "north/radoi", *at)
     assert mistyped.exit_code
     assert "visible to you matches 'north/radoi'" in mistyped.err
@@ -90,8 +90,8 @@ async def test_mistyped_user_or_action_is_distinguished_from_an_empty_result(top
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora", "--on=2020-02-25")
     assert (await ctl(*ask, "--by=tester", "--action=grant")).exit_code == ExitCode.OK
     for by, action, wrong in (("tetser", "grant", "'tetser'"), ("tester", "grnat", "'grnat'")):
-        ran = await ctl(*ask, "--by", by, "--action", action)
-        assert (ran.exit_code, wrong in ran.err) == (ExitCode.NOT_FOUND, True)
+        result = await ctl(*ask, "--by", by, "--action", action)
+        assert (result.exit_code, wrong in result.err) == (ExitCode.NOT_FOUND, True)
 
 
 async def test_principal_filter_does_not_change_the_caller(top: Controller) -> None:
@@ -110,14 +110,14 @@ async def test_mistyped_policy_is_distinguished_from_an_empty_result(top: Contro
 
 
 def test_weekday_resolves_to_its_last_occurrence_before_today() -> None:
-    start, end = (each.ToDatetime(UTC) for each in parse_day("Tuesday"))
+    start, end = (moment.ToDatetime(UTC) for moment in parse_day("Tuesday"))
     assert (start.weekday(), end - start) == (1, timedelta(days=1))
     assert timedelta() <= datetime.now(UTC) - end < timedelta(days=7, minutes=1)
 
 
 async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
     for name in ("domains/north/policies/radio", "policy/north/radio", "north/radio"):
-        assert [each.resource for each in await list_audit_records(top, resource=name)] == [
+        assert [record.resource for record in await list_audit_records(top, resource=name)] == [
             "domains/north/policies/radio"
         ]
     assert len(await list_audit_records(top, resource="radio")) == 2
@@ -126,7 +126,7 @@ async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
     await call_rpc(top, "MoveNode", name="nodes/n1", domain="south")
     await call_rpc(top, "IssueCommand", targets={"nodes": ["n1"]}, action={"ping": {}})
     for name in ("n1", "node/n1", "nodes/n1", "north/n1", "domains/south/nodes/n1"):
-        verbs = [each.verb for each in await list_audit_records(top, resource=name)]
+        verbs = [record.verb for record in await list_audit_records(top, resource=name)]
         assert verbs == ["issue", "move", "move", "quarantine", "create"]
 
 
@@ -140,7 +140,7 @@ async def test_a_period_is_read_from_the_log_in_pages(top: Controller, monkeypat
     assert not top.state.audits
     end = (await call_rpc(top, "ListAuditEntries")).entries[0].time
     period = {"start_time": timestamp(end.ToMilliseconds() - 2500), "end_time": end}
-    assert [each.resource for each in await list_audit_records(top, **period)] == ["bundles/c", "bundles/b"]
+    assert [record.resource for record in await list_audit_records(top, **period)] == ["bundles/c", "bundles/b"]
     assert len(await list_audit_records(top, resource="bundle/c")) == 1
     assert "must be after" in await rpc_error_text(top, "ListAuditEntries", start_time=end, end_time=end)
 
@@ -159,7 +159,7 @@ async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
     items = [{"node_id": f"b{n}", "spec": {"region": "eu"}} for n in range(500)]
     await call_rpc(top, "BatchCreateNodes", items=items)
     [first], [last] = await list_audit_records(top, resource="b0"), await list_audit_records(top, resource="b499")
-    assert {each.resource for each in first.changes} == {"nodes/b0"}
+    assert {change.resource for change in first.changes} == {"nodes/b0"}
     assert (last.changes_truncated, last.changes[0].new_value) == (True, "(cut)")
     entry = (await call_rpc(top, "ListAuditEntries")).entries[0]
     entry.record.justification = "\N{ROCKET}" * 1024
@@ -169,7 +169,7 @@ async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
 async def test_zone_operator_cannot_see_entries_of_another_zone(top: Controller) -> None:
     await call_rpc(top, "IssueCommand", targets={"nodes": ["n1", "s1"]}, action={"ping": {}})
     [issued] = await list_audit_records(top, "user:nora", action="issue")
-    assert [each.new_value for each in issued.changes if each.field == "command.nodes"] == ["n1"]
+    assert [change.new_value for change in issued.changes if change.field == "command.nodes"] == ["n1"]
     assert "NOT_FOUND" in await rpc_error_text(top, "ListAuditEntries", "user:nora", resource="s1")
 
 
@@ -205,15 +205,18 @@ async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Con
         await call_rpc(top, "ListDeliveries", name=command.name)
         await call_rpc(top, "ListCommands", "user:nora", node="n1")
     watch = command_pb2.WatchDeliveriesRequest(name=command.name)
-    assert [each async for each in top.stub.WatchDeliveries(watch, metadata=(*PRINCIPAL, ("souverix-reason", "again")))]
+    assert [
+        watchdelivery
+        async for watchdelivery in top.stub.WatchDeliveries(watch, metadata=(*PRINCIPAL, ("souverix-reason", "again")))
+    ]
     reads = await list_audit_records(top, action="read-logs", resource="n1")
-    assert [each.principal for each in reads] == ["user:tester", "user:nora", "user:tester"]
+    assert [read.principal for read in reads] == ["user:tester", "user:nora", "user:tester"]
 
     sbom = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
     blob = (await top.stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=sbom)]), metadata=PRINCIPAL)).sbom
     download = node_pb2.DownloadBlobRequest(digest=blob.digest)
-    assert [each async for each in top.stub.DownloadBlob(download, metadata=PRINCIPAL)]
-    assert [each.verb for each in await list_audit_records(top, resource=blob.digest)] == ["download", "upload"]
+    assert [reply async for reply in top.stub.DownloadBlob(download, metadata=PRINCIPAL)]
+    assert [record.verb for record in await list_audit_records(top, resource=blob.digest)] == ["download", "upload"]
 
 
 async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Path) -> None:
@@ -239,8 +242,8 @@ async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Pa
         assert record.origin == audit_pb2.AUDIT_ORIGIN_API
 
 
-async def send(top: Controller, method: str, who: Any = PRINCIPAL, **fields: Any) -> Any:
-    return await getattr(top.stub, method)(request_for(method, fields), metadata=who)
+async def send(root: Controller, method: str, who: Any = PRINCIPAL, **fields: Any) -> Any:
+    return await getattr(root.stub, method)(request_for(method, fields), metadata=who)
 
 
 async def test_entry_for_the_largest_grant_lists_every_member(top: Controller) -> None:
@@ -248,7 +251,7 @@ async def test_entry_for_the_largest_grant_lists_every_member(top: Controller) -
     spec = {"role": "ROLE_OPERATOR", "members": members}
     await send(top, "CreateRoleBinding", domain="north", binding_id="all", spec=spec)
     [grant] = await list_audit_records(top, resource="north/all")
-    assert [each.new_value for each in grant.changes if "members" in each.field] == members
+    assert [change.new_value for change in grant.changes if "members" in change.field] == members
 
 
 async def test_diff_of_a_long_list_shows_additions_and_removals(top: Controller) -> None:
@@ -257,7 +260,7 @@ async def test_diff_of_a_long_list_shows_additions_and_removals(top: Controller)
         node = {"name": "nodes/n1", "spec": {"tags": tags}}
         await send(top, "UpdateNode", node=node, update_mask="spec")
     changes = (await list_audit_records(top))[0].changes
-    assert [(each.old_value, each.new_value) for each in changes] == [("", "b, z"), ("a, y", "")]
+    assert [(change.old_value, change.new_value) for change in changes] == [("", "b, z"), ("a, y", "")]
 
 
 async def test_padding_one_field_cannot_hide_other_changes(top: Controller) -> None:
@@ -267,7 +270,7 @@ async def test_padding_one_field_cannot_hide_other_changes(top: Controller) -> N
     }
     await send(top, "CreatePolicy", domain="north", policy_id="padded", spec=spec)
     [record] = await list_audit_records(top, resource="padded")
-    shown = {each.field: each.new_value for each in record.changes}
+    shown = {change.field: change.new_value for change in record.changes}
     assert (shown["policy.priority"], shown["policy.components.app.configuration"]) == ("7", "(cut)")
     assert shown["policy.components.db.target_version"] == "9"
     assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
@@ -277,38 +280,38 @@ async def test_multi_domain_command_is_audited_in_each_domain(top: Controller, m
     names = [f"d{n}" for n in range(20)]
     for name in names:
         await top.declare(name)
-    await asyncio.gather(*(send(top, "CreateNode", domain=each, node_id=each) for each in names))
+    await asyncio.gather(*(send(top, "CreateNode", domain=domain, node_id=domain) for domain in names))
     command = {"targets": {"nodes": [*names, "n1"]}, "action": {"restart": {}}, "override_constraints": "fire"}
     await send(top, "IssueCommand", **command)
     records = await list_audit_records(top, "user:nora", resource="n1")
-    assert [each.verb for each in records] == ["issue", "override", "create"]
+    assert [record.verb for record in records] == ["issue", "override", "create"]
 
     monkeypatch.setattr(entries, "MAX_ENTRIES_BYTES", 1000)
     issued = (await send(top, "IssueCommand", **command)).command
-    assert [each.verb for each in await list_audit_records(top, resource=issued.name)] == ["issue", "override"]
+    assert [record.verb for record in await list_audit_records(top, resource=issued.name)] == ["issue", "override"]
 
 
 async def test_rejected_batch_item_is_audited(top: Controller) -> None:
-    items = [{"domain": "north", "node_id": each} for each in ("n1", "n2", "N 3")]
+    items = [{"domain": "north", "node_id": node} for node in ("n1", "n2", "N 3")]
     await send(top, "BatchCreateNodes", NORA, items=items)
-    refused = await list_audit_records(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
-    assert {each.resource for each in refused} == {"nodes/n1", "nodes/N 3"}
+    rejection = await list_audit_records(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
+    assert {record.resource for record in rejection} == {"nodes/n1", "nodes/N 3"}
 
 
 async def test_denied_creation_records_the_intended_resource(top: Controller) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role"):
         await send(top, "CreatePolicy", NORA, domain="north", policy_id="mine", spec={})
-    assert [each.reason for each in await list_audit_records(top, resource="north/mine")] == ["ACCESS_DENIED"]
+    assert [record.reason for record in await list_audit_records(top, resource="north/mine")] == ["ACCESS_DENIED"]
 
 
 async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_node(top: Controller) -> None:
     spec = {"role": "ROLE_LOG_READER", "members": ["user:nora"]}
     await send(top, "CreateRoleBinding", domain="north", binding_id="logs", spec=spec)
-    told = set()
+    messages = set()
     for node in ("s1", "nobody"):
         with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role") as denied:
             await top.stub.ReadLogs([tunnel_pb2.ReadLogsRequest(node=node)], metadata=NORA).read()
-        told.add(denied.value.details())
-    assert len(told) == 1
+        messages.add(denied.value.details())
+    assert len(messages) == 1
     [record] = await list_audit_records(top, resource="s1", action="logs", domain="south")
     assert (record.principal, record.reason) == ("user:nora", "ACCESS_DENIED")

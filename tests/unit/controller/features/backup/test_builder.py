@@ -21,7 +21,7 @@ __all__ = ["sources"]
 async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, bytes]:
     await maker.prepare()
     file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
-    return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
+    return {member.name: member.content(1 << 20) for member in BackupReader(file, key).members()}
 
 
 async def test_secrets_are_encrypted_only_to_the_configured_key(sources: BackupSources) -> None:

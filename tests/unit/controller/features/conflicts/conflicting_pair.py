@@ -19,8 +19,8 @@ POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 class ConflictingPair:
     """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
 
-    def __init__(self, top: Controller, zone: Controller) -> None:
-        self.top, self.zone = top, zone
+    def __init__(self, root: Controller, zone: Controller) -> None:
+        self.top, self.zone = root, zone
 
     async def disagree(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
         """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
@@ -44,7 +44,7 @@ class ConflictingPair:
 async def run_conflicting_pair(
     federation: UnlinkedFederation, autonomy: authority_pb2.Autonomy | None = None
 ) -> ConflictingPair:
-    top = await federation.start_root()
-    zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy)
-    await top.receive_from(zone)
-    return ConflictingPair(top, zone)
+    root = await federation.start_root()
+    zone = await federation.start_below(root, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy)
+    await root.receive_from(zone)
+    return ConflictingPair(root, zone)

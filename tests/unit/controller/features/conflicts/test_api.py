@@ -41,7 +41,7 @@ async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_
     assert conflict.state == OPEN
     assert [s.winner for s in conflict.values] == [True, False]
     assert {s.controller for s in conflict.values} == {pair.top.name, pair.zone.name}
-    values = [json_format.MessageToDict(each.value) for each in conflict.values]
+    values = [json_format.MessageToDict(value.value) for value in conflict.values]
     assert values == [{"version": "from-zone"}, {"version": "from-above"}]
     assert conflict.resource == f"domains/edge-zone-a1/{POLICY.subject}"
     assert conflict.HasField("record_time")
@@ -178,7 +178,7 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Con
     request.resume_token = token
     async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
         missed = [(await anext(watch)).changed for _ in range(2)]
-        assert {each.name: each.state == OPEN for each in missed} == {first.name: False, second.name: True}
+        assert {conflict.name: conflict.state == OPEN for conflict in missed} == {first.name: False, second.name: True}
 
 
 async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(pair: ConflictingPair) -> None:
@@ -188,7 +188,7 @@ async def test_values_too_large_for_the_conflict_record_stay_readable_while_curr
         policy_pb2.PolicySpec(version="from-above", display_name=large),
         policy_pb2.PolicySpec(version="from-zone", display_name=large),
     )
-    assert [each.value["version"] for each in conflict.values] == ["from-zone", "from-above"]
+    assert [value.value["version"] for value in conflict.values] == ["from-zone", "from-above"]
     assert conflict.values[0].value["display_name"] == large
     [audit] = pair.zone.audited("conflict.recorded")
     assert audit.details["values_omitted"] == "1"

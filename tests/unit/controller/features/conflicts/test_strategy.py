@@ -77,5 +77,5 @@ async def test_conflict_reports_its_win_reason_even_after_resolution(
     await pair.zone.write(POLICY, policy_pb2.PolicySpec(version="agreed"))
     over = await pair.get(pair.zone, conflict.name)
     assert over.state == conflict_pb2.CONFLICT_STATE_RESOLVED
-    for each in (conflict, over):
-        assert (each.values[0].value["version"], each.win_reason) == (winner, why)
+    for other_conflict in (conflict, over):
+        assert (other_conflict.values[0].value["version"], other_conflict.win_reason) == (winner, why)

@@ -26,9 +26,9 @@ AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        await served.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
-        yield served
+    async with serve_root(tmp_path) as controller:
+        await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
+        yield controller
 
 
 async def went(root: Controller, mode: Any, hour: float, previous: Any = 0) -> None:
@@ -70,7 +70,7 @@ async def test_node_is_measured_from_first_contact_until_deletion(root: Controll
     ((node,), _) = await reported(root)
     assert hours(node) == (4, 0, 0)
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1", reason="scrapped"))
-    assert [hours(each) for each in (await reported(root))[0]] == [(4, 0, 0)]
+    assert [hours(node) for node in (await reported(root))[0]] == [(4, 0, 0)]
 
 
 async def test_transitions_beyond_the_in_memory_history_are_counted(root: Controller) -> None:

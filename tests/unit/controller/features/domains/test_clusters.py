@@ -49,7 +49,7 @@ async def join(fleet: Controller, cluster: str, **member: Any) -> str:
 
 async def domains(fleet: Controller, **query: Any) -> dict[str, domain_pb2.Domain]:
     reply = await fleet.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY, **query))
-    return {each.id: each for each in reply.domains}
+    return {domain.id: domain for domain in reply.domains}
 
 
 async def test_unknown_nodes_are_counted_separately_from_the_score(fleet: Controller) -> None:
@@ -78,7 +78,7 @@ async def test_node_with_several_membership_paths_is_counted_once(fleet: Control
         cluster = (await domains(fleet, domain="c", as_of_time=time))["c"]
         assert cluster.cluster_summary.subtree_node_count == 1
         request = node_pb2.ListNodesRequest(domain="c", include_members=True, as_of_time=time)
-        assert [each.id for each in (await fleet.stub.ListNodes(request)).nodes] == ["bad"]
+        assert [node.id for node in (await fleet.stub.ListNodes(request)).nodes] == ["bad"]
 
 
 async def test_members_hidden_from_the_caller_are_excluded(fleet: Controller) -> None:
@@ -110,23 +110,23 @@ async def test_invalid_filter_is_rejected(root: Controller) -> None:
 
 async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
         spec = domain_pb2.DomainSpec(parent="global", kind="DOMAIN_KIND_CLUSTER")
-        await top.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c", spec=spec))
+        await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c", spec=spec))
         await zone.create_node("n1", "zone")
         key = Key("zone", "nodes/n1", LINK_STATE)
         await zone.write(key, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_LIVE"))
-        await until(lambda: top.state.winner(key))
-        await join(top, "c", from_node="n1")
+        await until(lambda: root.state.winner(key))
+        await join(root, "c", from_node="n1")
         await zone.stop()
-        await top.clock.advance(seconds=120)
+        await root.clock.advance(seconds=120)
 
-        found = await domains(top)
+        found = await domains(root)
         shown_s = with_cluster_members(found["c"]).as_of_time.seconds
         assert shown_s == found["zone"].as_of_time.seconds < found["c"].as_of_time.seconds - 100
         (node,) = (
-            await top.stub.ListNodes(
+            await root.stub.ListNodes(
                 node_pb2.ListNodesRequest(filter="sync_debt > 100s AND sync_debt < 200s", view=node_pb2.NODE_VIEW_FULL)
             )
         ).nodes

@@ -37,49 +37,49 @@ async def update(place: Controller, domain: str = "zone", **fields: Any) -> Any:
     return (await place.api.change_authority(request, as_caller())).domain.authority
 
 
-def record_at(place: Controller) -> authority_pb2.AuthorityRecord:
-    return place.state.authority.records["zone"]
+def record_at(controller: Controller) -> authority_pb2.AuthorityRecord:
+    return controller.state.authority.records["zone"]
 
 
 async def test_running_zone_applies_autonomy_and_sync_changes(tree: ControllerTree) -> None:
     await tree.start()
-    top, zone = tree["global"], tree["zone"]
+    root, zone = tree["global"], tree["zone"]
     assert record_at(zone).autonomy == full_autonomy()
 
-    changed = await update(top, autonomy={}, sync={**PERIODIC, "frequency": timedelta(seconds=30)})
+    changed = await update(root, autonomy={}, sync={**PERIODIC, "frequency": timedelta(seconds=30)})
     assert (changed.record.term, changed.record.autonomy.ListFields()) == (1, [])
-    await until(lambda: zone.name in top.links.schedules.next_syncs, "the first periodic sync")
+    await until(lambda: zone.name in root.links.schedules.next_syncs, "the first periodic sync")
     await until(lambda: zone.links.parent is None, "the end of the session")
     assert not is_autonomy_restricted(zone.replica)
 
-    await update(top, sync=CONTINUOUS)
+    await update(root, sync=CONTINUOUS)
     await zone.clock.advance(seconds=31)
-    await until(lambda: record_at(zone) == record_at(top) and zone.session_up(), "a lasting link")
-    await until(lambda: not top.links.schedules.next_syncs, "the end of the schedule")
+    await until(lambda: record_at(zone) == record_at(root) and zone.session_up(), "a lasting link")
+    await until(lambda: not root.links.schedules.next_syncs, "the end of the schedule")
     assert not record_at(zone).autonomy.can_operate_isolated
-    assert len(top.audited("souverix.v1.DomainService/ChangeAuthority")) == 2
+    assert len(root.audited("souverix.v1.DomainService/ChangeAuthority")) == 2
 
-    await top.stop()
+    await root.stop()
     await until(lambda: is_autonomy_restricted(zone.replica), "the cut")
 
 
 async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(tree: ControllerTree) -> None:
-    top, zone = tree["global"], tree["zone"]
+    root, zone = tree["global"], tree["zone"]
     zone.config = dataclasses.replace(zone.config, sync=SyncSection("manual"))
-    await top.start()
+    await root.start()
     await zone.start()
-    await until(lambda: "zone" in top.state.authority.records, "the declaration")
-    await update(top, autonomy=full_autonomy())
-    await zone.receive_from(top)
+    await until(lambda: "zone" in root.state.authority.records, "the declaration")
+    await update(root, autonomy=full_autonomy())
+    await zone.receive_from(root)
     [difference] = find_config_mismatches(zone.config, zone.state)
     assert (
         "is manual in the configuration file, but continuous in the event log; the file takes precedence"
         in difference.message
     )
 
-    await update(top, sync=CONTINUOUS)
+    await update(root, sync=CONTINUOUS)
     assert zone.links.parent is None
-    await zone.receive_from(top)
+    await zone.receive_from(root)
 
     await until(zone.session_up, "the link")
     assert "the event log takes precedence" in find_config_mismatches(zone.config, zone.state)[0].message

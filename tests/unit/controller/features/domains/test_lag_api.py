@@ -21,8 +21,8 @@ CONTROLLER = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_zone(tmp_path, full_autonomy()) as (served, _):
-        yield served
+    async with serve_zone(tmp_path, full_autonomy()) as (controller, _):
+        yield controller
 
 
 @pytest.fixture

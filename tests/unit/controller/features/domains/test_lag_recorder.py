@@ -25,10 +25,10 @@ PARENT = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_zone(tmp_path, full_autonomy()) as (served, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (controller, root):
         assert root.name == PARENT
-        await replicate_log(root, served)
-        yield served
+        await replicate_log(root, controller)
+        yield controller
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def test_disconnected_controller_lags_and_synced_controller_does_not(zone:
     zone.scripted.up.clear()
     await until(lambda: _behind_s(lags))
     now = int(time.time()) // 60
-    await until(lambda: any(each.behind_s for each in lags.history.read(PARENT, now, now + 2, 1)))
+    await until(lambda: any(sample.behind_s for sample in lags.history.read(PARENT, now, now + 2, 1)))
 
 
 async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(

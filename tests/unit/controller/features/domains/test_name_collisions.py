@@ -56,18 +56,18 @@ LEAVING = "exempting a node from the enforced policy"
 BOB: Any = {**ALICE, "metadata": (("souverix-principal", "user:bob"),)}
 
 
-async def wait_for_key(place: Controller, key: Key) -> None:
-    await until(lambda: place.replica.state.winner(key), f"{key} at {place.domain}")
+async def wait_for_key(controller: Controller, key: Key) -> None:
+    await until(lambda: controller.replica.state.winner(key), f"{key} at {controller.domain}")
 
 
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """Both zones have a node gw-1. That of `OURS` has the tag "pci", and has lost its id."""
     async with run_controller_tree(tmp_path) as tree:
-        top, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
+        root, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
         await start_with_rbac(tree)
         await create_node(other, OTHER, "gw-1")
-        await wait_for_key(top, Key(OTHER, GATEWAY, PLACEMENT))
+        await wait_for_key(root, Key(OTHER, GATEWAY, PLACEMENT))
         await bind_alice(ours)
         spec: Any = {"tags": ["pci"]}
         await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
@@ -77,48 +77,48 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
 
 async def hand_to_root(tree: ControllerTree) -> None:
     """Makes the root the master-of-record of `OURS`, so that the zone forwards its writes."""
-    top, table = tree["global"], tree[OURS].replica.state.authority
-    transfer = domain_pb2.TransferAuthorityRequest(domain=OURS, to_controller=top.name, force=True, reason="x")
-    await top.stub.TransferAuthority(transfer, **ADMIN)
-    await until(lambda: table.is_master_of_record(top.name, OURS), "the transfer")
+    root, table = tree["global"], tree[OURS].replica.state.authority
+    transfer = domain_pb2.TransferAuthorityRequest(domain=OURS, to_controller=root.name, force=True, reason="x")
+    await root.stub.TransferAuthority(transfer, **ADMIN)
+    await until(lambda: table.is_master_of_record(root.name, OURS), "the transfer")
 
 
-async def bind(place: Controller, domain: str, role: Any, member: str) -> None:
+async def bind(controller: Controller, domain: str, role: Any, member: str) -> None:
     spec = access_pb2.RoleBindingSpec(role=role, members=[member])
     request = access_pb2.CreateRoleBindingRequest(domain=domain, binding_id="b", spec=spec)
-    await place.stub.CreateRoleBinding(request, **ADMIN)
+    await controller.stub.CreateRoleBinding(request, **ADMIN)
 
 
-async def enforce(top: Controller, domain: str) -> None:
+async def enforce(root: Controller, domain: str) -> None:
     spec: Any = {"enforced": True, "tags": ["pci"], "components": app("pinned")}
     request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="pin", spec=spec)
-    await top.stub.CreatePolicy(request, **ADMIN)
+    await root.stub.CreatePolicy(request, **ADMIN)
 
 
 async def test_edge_of_the_losing_node_does_not_attach_to_the_id_owner(tree: ControllerTree) -> None:
-    top, ours = tree["global"], tree[OURS]
+    root, ours = tree["global"], tree[OURS]
     isolated = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
-    await write_record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
+    await write_record(root, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
     await create_node(ours, OURS, "own")
     spec: Any = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "gw-1"}
     request = graph_pb2.CreateRelationshipRequest(domain=OURS, relationship_id="r", spec=spec)
     name = (await ours.stub.CreateRelationship(request, **ALICE)).relationship.name
-    await wait_for_key(top, Key(OURS, "relationships/r", RELATIONSHIP))
+    await wait_for_key(root, Key(OURS, "relationships/r", RELATIONSHIP))
 
-    shown = await top.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=name), **ALICE)
+    shown = await root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=name), **ALICE)
     assert shown.relationship.health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
     assert "QUARANTINED" not in str(shown)
     impact = graph_pb2.GetImpactRequest(vertex=GATEWAY)
-    assert "nodes/own" not in str(await top.stub.GetImpact(impact, **ADMIN))
+    assert "nodes/own" not in str(await root.stub.GetImpact(impact, **ADMIN))
     assert "nodes/own" in str(await ours.stub.GetImpact(impact, **ALICE))
 
 
 async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: ControllerTree) -> None:
-    top, ours = tree["global"], tree[OURS]
+    root, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
-    assert top.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_TRIGGER))
-    assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_TRIGGER))
+    assert root.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_TRIGGER))
+    assert not root.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_TRIGGER))
 
 
 async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: ControllerTree) -> None:
@@ -132,7 +132,7 @@ async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: C
 
 
 async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: ControllerTree) -> None:
-    top, ours = tree["global"], tree[OURS]
+    root, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     for domain, parent in (("strict", OURS), ("inner", "strict"), ("free", OURS)):
         creation = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
@@ -141,7 +141,7 @@ async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Contr
     await enforce(ours, "strict")
     for domain in ("inner", "free"):
         await bind(ours, domain, options_pb2.ROLE_OPERATOR, "user:bob")
-        await wait_for_key(top, Key(domain, "bindings/b", ROLE_BINDING))
+        await wait_for_key(root, Key(domain, "bindings/b", ROLE_BINDING))
 
     move = node_pb2.MoveNodeRequest(name=GATEWAY, domain="free")
     _, _, message = await expect_rpc_error(ours.stub.MoveNode(move, **BOB))
@@ -157,7 +157,7 @@ async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy
     await tree[OURS].clock.advance(seconds=1)
 
     effective = effective_state(tree[OURS].state, OURS, GATEWAY)
-    assert "mine" in [each.policy for each in effective.policies]
+    assert "mine" in [policy.policy for policy in effective.policies]
     assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
@@ -178,13 +178,13 @@ async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node
 
 
 async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: ControllerTree) -> None:
-    top = tree["global"]
+    root = tree["global"]
     await bind(tree[OTHER], OTHER, options_pb2.ROLE_DOMAIN_ADMIN, "user:alice")
     request = policy_pb2.CreatePolicyRequest(
         domain=OTHER, policy_id="canary", spec={"version": "v"}, request_id="nightly"
     )
     await tree[OTHER].stub.CreatePolicy(request, **ALICE)
-    await wait_for_key(top, Key(OTHER, "policies/canary", POLICY))
+    await wait_for_key(root, Key(OTHER, "policies/canary", POLICY))
     request.domain, request.policy_id = OURS, "own"
     await hand_to_root(tree)
     _, info, message = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
@@ -194,7 +194,7 @@ async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: Contro
 
 async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: ControllerTree) -> None:
     """An id follows from principal and request id, and each zone can have somebody of that name."""
-    top, other, ours = tree.places.values()
+    root, other, ours = tree.places.values()
     await create_node(other, OTHER, "canary")
     await create_node(ours, OURS, "own")
     await bind(other, OTHER, options_pb2.ROLE_OPERATOR, "user:alice")
@@ -203,12 +203,12 @@ async def test_command_leaks_nothing_about_another_zones_command_with_the_same_i
             targets={"nodes": [node]}, action={"ping": {"payload": node}}, request_id="nightly"
         )
         name = (await place.stub.IssueCommand(request, **ALICE)).command.name
-        await wait_for_key(top, Key(place.domain, name, COMMAND))
+        await wait_for_key(root, Key(place.domain, name, COMMAND))
     revocation = access_pb2.DeleteRoleBindingRequest(name=f"domains/{OTHER}/bindings/b")
-    await top.stub.DeleteRoleBinding(revocation, **ADMIN)
-    await until(lambda: not exists(top.replica.state, OTHER, "bindings/b"), "the revocation")
+    await root.stub.DeleteRoleBinding(revocation, **ADMIN)
+    await until(lambda: not exists(root.replica.state, OTHER, "bindings/b"), "the revocation")
 
     listing = command_pb2.ListCommandsRequest(domain=OURS)
-    [command] = (await top.stub.ListCommands(listing, **ALICE)).commands
+    [command] = (await root.stub.ListCommands(listing, **ALICE)).commands
     assert command.action.ping.payload == "own"
     assert (command.target_count, command.deliveries.ListFields()[0][1]) == (1, 1)

@@ -25,8 +25,8 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ async def test_absent_and_drifting_nodes_are_counted(
         )
     await controller.replica.nodes.catch_up()
     hour = int(time.time()) // 3600
-    await until(lambda: any(each[1:] == (1, 1) for each in history.read(ROOT, hour, hour + 2, 1)), "both numbers")
+    await until(lambda: any(sample[1:] == (1, 1) for sample in history.read(ROOT, hour, hour + 2, 1)), "both numbers")
 
 
 async def test_domain_reports_its_baseline_counts(

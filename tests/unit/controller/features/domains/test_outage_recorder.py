@@ -27,8 +27,8 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 async def begin_after(root: Controller, outage_ms: int) -> None:

@@ -67,9 +67,9 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
         yield running
 
 
-async def retire(place: Controller, domain: str, **fields: Any) -> Any:
+async def retire(controller: Controller, domain: str, **fields: Any) -> Any:
     request = domain_pb2.RetireDomainRequest(name=f"domains/{domain}", reason="closed", **fields)
-    return await place.api.retire_domain(request, ALICE)
+    return await controller.api.retire_domain(request, ALICE)
 
 
 async def close_zone(tree: ControllerTree) -> None:
@@ -78,82 +78,82 @@ async def close_zone(tree: ControllerTree) -> None:
     await shows(tree["global"], "CONTROLLER_DISCONNECTED")
 
 
-async def attention(place: Controller) -> dict[str, str]:
-    reply = await place.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
+async def attention(controller: Controller) -> dict[str, str]:
+    reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
     names = (attention_pb2.AttentionKind.Name(item.kind) for item in reply.items)
     return {name.removeprefix("ATTENTION_KIND_"): item.cause for name, item in zip(names, reply.items, strict=True)}
 
 
-async def shows(place: Controller, *kinds: str) -> dict[str, str]:
+async def shows(controller: Controller, *kinds: str) -> dict[str, str]:
     """Lets time pass until a controller shows items of these kinds, and no others. Returns their causes."""
     for _ in range(60):
-        if (items := await attention(place)).keys() == set(kinds):
+        if (items := await attention(controller)).keys() == set(kinds):
             return items
-        await place.clock.advance(seconds=1)
+        await controller.clock.advance(seconds=1)
     raise AssertionError(items)
 
 
-async def domains(place: Controller, **fields: Any) -> list[str]:
-    reply = await place.api.list_domains(domain_pb2.ListDomainsRequest(**fields), ALICE)
+async def domains(controller: Controller, **fields: Any) -> list[str]:
+    reply = await controller.api.list_domains(domain_pb2.ListDomainsRequest(**fields), ALICE)
     return [domain.id for domain in reply.domains]
 
 
-async def nodes(place: Controller, **fields: Any) -> list[str]:
-    reply = await place.api.list_nodes(node_pb2.ListNodesRequest(**fields), ALICE)
+async def nodes(controller: Controller, **fields: Any) -> list[str]:
+    reply = await controller.api.list_nodes(node_pb2.ListNodesRequest(**fields), ALICE)
     return [node.id for node in reply.nodes]
 
 
 async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree: ControllerTree) -> None:
-    top, region = tree["global"], tree["region"]
+    root, region = tree["global"], tree["region"]
     await close_zone(tree)
     ping = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
-    command = (await top.api.issue_command(ping, ALICE)).command
-    watch = top.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest())
+    command = (await root.api.issue_command(ping, ALICE)).command
+    watch = root.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest())
     steps = aiter(watch)
     assert (await anext(steps)).changed.id == "base"
     token = (await anext(steps)).resume_token
     before = timestamp(wall_clock_ms())
-    await top.clock.advance(seconds=1)
+    await root.clock.advance(seconds=1)
 
-    assert (await retire(top, "zone")).domain.retirement.principal == "user:alice"
+    assert (await retire(root, "zone")).domain.retirement.principal == "user:alice"
 
-    for place in (top, region):
+    for place in (root, region):
         await shows(place)
         assert await domains(place) == ["global", "region"]
         assert await domains(place, retired=True) == ["zone"]
         assert not (await place.api.list_policies(policy_pb2.ListPoliciesRequest(), ALICE)).policies
-    assert [peer.controller for peer in region.links.peers()] == [top.name]
+    assert [peer.controller for peer in region.links.peers()] == [root.name]
     assert not (await region.stub.ListNodes(node_pb2.ListNodesRequest(), metadata=CURRENT)).nodes
-    await top.clock.advance(seconds=20)
-    assert not (await top.stub.ListNodes(node_pb2.ListNodesRequest(), metadata=CURRENT)).nodes
-    assert not top.replica.nodes.columns.column("present").any()
-    graph = await top.api.get_graph(graph_pb2.GetGraphRequest(root="domains/region"), ALICE)
+    await root.clock.advance(seconds=20)
+    assert not (await root.stub.ListNodes(node_pb2.ListNodesRequest(), metadata=CURRENT)).nodes
+    assert not root.replica.nodes.columns.column("present").any()
+    graph = await root.api.get_graph(graph_pb2.GetGraphRequest(root="domains/region"), ALICE)
     assert "zone" not in str(graph)
     request = command_pb2.GetCommandRequest(name=command.name)
-    ended = (await top.api.get_command(request, ALICE)).command
+    ended = (await root.api.get_command(request, ALICE)).command
     assert (ended.done, ended.deliveries.indeterminate) == (True, 1)
     with pytest.raises(NotFound, match="retired with its domain zone"):
-        await top.api.get_node(node_pb2.GetNodeRequest(name="nodes/n1"), ALICE)
+        await root.api.get_node(node_pb2.GetNodeRequest(name="nodes/n1"), ALICE)
     with pytest.raises(grpc.aio.AioRpcError, match="zone is retired"):
-        await top.create_policy("zone", "late")
-    resumed = top.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(resume_token=token))
+        await root.create_policy("zone", "late")
+    resumed = root.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(resume_token=token))
     for stream, cause in ((steps, "a domain was retired"), (resumed, "resume_token is too old")):
         with pytest.raises(grpc.aio.AioRpcError, match=f"{cause}.*restart the watch"):
             _ = [step async for step in stream]
 
-    assert await nodes(top, as_of_time=before) == ["n1"]
-    assert await nodes(top, as_of_time=before, domain="zone") == ["n1"]
-    assert await nodes(top, as_of_time=timestamp(wall_clock_ms())) == []
-    assert await domains(top, as_of_time=before) == ["global", "region", "zone"]
+    assert await nodes(root, as_of_time=before) == ["n1"]
+    assert await nodes(root, as_of_time=before, domain="zone") == ["n1"]
+    assert await nodes(root, as_of_time=timestamp(wall_clock_ms())) == []
+    assert await domains(root, as_of_time=before) == ["global", "region", "zone"]
     past = node_pb2.GetNodeRequest(name="nodes/n1", as_of_time=before)
-    assert (await top.api.get_node(past, ALICE)).node.domain == "zone"
-    events = await top.api.list_events(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]), ALICE)
+    assert (await root.api.get_node(past, ALICE)).node.domain == "zone"
+    events = await root.api.list_events(node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"]), ALICE)
     assert events.events
-    audit = await top.api.list_audit_entries(audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE)
+    audit = await root.api.list_audit_entries(audit_pb2.ListAuditEntriesRequest(domain="zone"), ALICE)
     assert "CreatePolicy" in str(audit)
-    assert top.audited("souverix.v1.DomainService/RetireDomain")
+    assert root.audited("souverix.v1.DomainService/RetireDomain")
 
-    for place in (region, top):
+    for place in (region, root):
         await place.stop()
         await place.start()
         assert await domains(place) == ["global", "region"]
@@ -164,19 +164,19 @@ async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree
 async def test_metrics_availability_and_console_exclude_a_retired_zone(
     tree: ControllerTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    top = tree["global"]
+    root = tree["global"]
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await top.write(Key("zone", "nodes/n1", LINK_STATE), live)
+    await root.write(Key("zone", "nodes/n1", LINK_STATE), live)
     monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
     report = availability_pb2.ReportAvailabilityRequest(
         domain="global", include_subtree=True, start_time=timestamp(wall_clock_ms() - 60_000)
     )
-    context = Context(server=top.address, principal="user:alice")
-    async with record_gauges(top, tmp_path) as telemetry, AsyncClient(context) as client:
+    context = Context(server=root.address, principal="user:alice")
+    async with record_gauges(root, tmp_path) as telemetry, AsyncClient(context) as client:
         modes, console = telemetry.gauges[catalogue.NODE_MODES.name], Console(client, Renderer())
 
         async def counted() -> list[bool]:
-            steps = [step async for step in top.stub.ReportAvailability(report)]
+            steps = [step async for step in root.stub.ReportAvailability(report)]
             found = [bool(steps[-1].summary.nodes)]
             for page, link in (
                 ("/", "/domains/zone"),
@@ -189,14 +189,14 @@ async def test_metrics_availability_and_console_exclude_a_retired_zone(
 
         await until(lambda: "zone" in str(modes()), "the zone's gauges")
         assert await counted() == [True] * 4
-        await retire(top, "zone", force=True)
+        await retire(root, "zone", force=True)
         await until(lambda: "zone" not in str(modes()), "the end of the zone's gauges")
         assert await counted() == [False] * 4
 
 
 async def test_known_retired_ids_are_rejected_with_a_remedy(tree: ControllerTree) -> None:
-    top = tree["global"]
-    await retire(top, "zone", force=True)
+    root = tree["global"]
+    await retire(root, "zone", force=True)
     controller = {"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone"}
     new_id = "choose an ID that has never been used"
     for method, request, step in (
@@ -212,28 +212,28 @@ async def test_known_retired_ids_are_rejected_with_a_remedy(tree: ControllerTree
         ("CreateDomain", domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"}), new_id),
         ("GetNode", node_pb2.GetNodeRequest(name="nodes/n1"), "souverixctl get history n1"),
     ):
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await getattr(top.stub, method)(request, metadata=PRINCIPAL)
-        assert step in ApiError.of(refused.value, method, top.address).next_step, request
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
+            await getattr(root.stub, method)(request, metadata=PRINCIPAL)
+        assert step in ApiError.of(exc_info.value, method, root.address).next_step, request
 
 
 async def test_rollouts_do_not_wait_for_a_retired_zone(tree: ControllerTree) -> None:
-    top = tree["global"]
+    root = tree["global"]
     await close_zone(tree)
     spec = policy_pb2.PolicySpec(components=app("2.0"), strategy={"max_unavailable": 1})
     created = policy_pb2.CreatePolicyRequest(domain="global", policy_id="r", spec=spec)
-    name = (await top.api.create_policy(created, ALICE)).policy.name
+    name = (await root.api.create_policy(created, ALICE)).policy.name
 
     async def silent_domains() -> int:
         for _ in range(10):
-            await top.clock.advance(seconds=1)
-        return ROLLOUT_RUN.require(top.state, "global", "runs/global.r").silent_domains
+            await root.clock.advance(seconds=1)
+        return ROLLOUT_RUN.require(root.state, "global", "runs/global.r").silent_domains
 
     assert await silent_domains() == 1
-    await retire(top, "zone")
+    await retire(root, "zone")
     assert await silent_domains() == 0
-    explained = await top.api.explain_rollout(rollout_pb2.ExplainRolloutRequest(name=name), ALICE)
-    assert [each.domain for each in explained.domains] == ["global", "region"]
+    explained = await root.api.explain_rollout(rollout_pb2.ExplainRolloutRequest(name=name), ALICE)
+    assert [domain.domain for domain in explained.domains] == ["global", "region"]
 
 
 async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(tree: ControllerTree) -> None:
@@ -244,8 +244,8 @@ async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(
     await zone.create_policy("zone", "meanwhile")
 
     await until(lambda: "was retired" in zone.links.peers()[0].last_error, "the refusal")
-    told = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_DISCONNECTED"))["DOMAIN_RETIRED"]
-    assert "by user:alice (closed); region-control has received no events from it since 2" in told
+    item = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_DISCONNECTED"))["DOMAIN_RETIRED"]
+    assert "by user:alice (closed); region-control has received no events from it since 2" in item
     assert zone.knows("zone", "meanwhile")
     assert await nodes(zone) == ["n1"]
     assert not region.knows("zone", "meanwhile")
@@ -254,29 +254,29 @@ async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(
 
 
 async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: ControllerTree) -> None:
-    top, region = tree["global"], tree["region"]
+    root, region = tree["global"], tree["region"]
     with pytest.raises(WrongState, match="has subdomains: zone"):
-        await retire(top, "region", force=True)
+        await retire(root, "region", force=True)
     with pytest.raises(WrongState, match="region-control is connected"):
-        await retire(top, "region", include_subtree=True)
+        await retire(root, "region", include_subtree=True)
     with pytest.raises(WrongState, match="is the root"):
-        await retire(top, "global", include_subtree=True, force=True)
+        await retire(root, "global", include_subtree=True, force=True)
     with pytest.raises(InvalidWrite, match="reason is required"):
-        await top.api.retire_domain(domain_pb2.RetireDomainRequest(name="domains/zone"), ALICE)
-    await retire(top, "region", include_subtree=True, force=True, validate_only=True)
-    assert await domains(top, retired=True) == []
+        await root.api.retire_domain(domain_pb2.RetireDomainRequest(name="domains/zone"), ALICE)
+    await retire(root, "region", include_subtree=True, force=True, validate_only=True)
+    assert await domains(root, retired=True) == []
 
-    await retire(top, "region", include_subtree=True, force=True)
+    await retire(root, "region", include_subtree=True, force=True)
 
     await until(lambda: "was retired" in region.links.peers()[0].last_error, "the end of the link")
-    assert await domains(top, retired=True) == ["region", "zone"]
+    assert await domains(root, retired=True) == ["region", "zone"]
     assert await domains(region) == ["global", "region", "zone"]
-    assert not (await retire(top, "zone")).receipt.positions
+    assert not (await retire(root, "zone")).receipt.positions
     request = domain_pb2.CreateDomainRequest(domain_id="zone", spec={"parent": "global"})
     with pytest.raises(AlreadyExists):
-        await top.api.create_domain(request, ALICE)
-    assert "is retired" in id_conflict_reason(top.state, "zone", "other-control", "global")
-    assert id_conflict_reason(top.state, "other", "zone-control", "global")
+        await root.api.create_domain(request, ALICE)
+    assert "is retired" in id_conflict_reason(root.state, "zone", "other-control", "global")
+    assert id_conflict_reason(root.state, "other", "zone-control", "global")
 
 
 async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: ControllerTree) -> None:
@@ -300,7 +300,7 @@ async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Contr
 
 async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(tmp_path: Path) -> None:
     async with run_partitioned_zone(tmp_path) as zone:
-        top, versions = zone.top, [policy_pb2.PolicySpec(version=each) for each in "12"]
+        top, versions = zone.top, [policy_pb2.PolicySpec(version=version) for version in "12"]
         await zone.lose(Key(ZONE, "policies/p", POLICY), *versions)
         await top.receive_from(zone.here)
         request = domain_pb2.RetireDomainRequest(name=f"domains/{ZONE}", reason="closed")
@@ -328,11 +328,11 @@ async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: P
 
 
 async def test_no_rpc_crashes_on_a_retired_domain(tree: ControllerTree) -> None:
-    top = tree["global"]
+    root = tree["global"]
     await close_zone(tree)
     before = timestamp(wall_clock_ms())
-    await top.clock.advance(seconds=1)
-    await retire(top, "zone")
+    await root.clock.advance(seconds=1)
+    await retire(root, "zone")
     names = ("domains/zone", "nodes/n1", "controllers/zone-control", "domains/zone/policies/base")
     for name, as_of in itertools.product(names, (None, before)):
         fields = {"domain": "zone", "node": "n1", "controller": "zone-control", "reason": "why"}
@@ -346,6 +346,6 @@ async def test_no_rpc_crashes_on_a_retired_domain(tree: ControllerTree) -> None:
                     setattr(request, field.name, fields[field.name])
                 elif field.name == "as_of_time" and as_of is not None:
                     request.as_of_time.CopyFrom(as_of)
-            call = getattr(top.stub, method.name)(request)
+            call = getattr(root.stub, method.name)(request)
             answers: Any = await asyncio.gather(call, return_exceptions=True)
             assert "StatusCode.INTERNAL" not in str(answers[0]), (method.name, request)

@@ -44,7 +44,7 @@ async def report(root: Controller, domain: str, node: str, aspect: Aspect, body:
 
 
 def counts(messages: Any, field: str) -> dict[Any, int]:
-    return {getattr(each, field): each.node_count for each in messages}
+    return {getattr(message, field): message.node_count for message in messages}
 
 
 async def test_summaries_include_subdomains(root: Controller) -> None:
@@ -183,7 +183,7 @@ async def test_historical_domain_matches_its_state_at_that_time(root: Controller
 
     assert domain.spec.display_name == ""
     assert domain.authority.record.master_of_record == "global-control"
-    assert [each.id for each in listed.domains] == ["global", "region-a"]
+    assert [domain.id for domain in listed.domains] == ["global", "region-a"]
     assert code is grpc.StatusCode.NOT_FOUND
 
 
@@ -195,9 +195,9 @@ async def test_cached_summaries_match_freshly_computed_ones(root: Controller) ->
         methods = DomainMethods(root.replica, list, LagRecorder(root.replica, list), NodeCountRecorder(root.replica))
         anew = await methods.list_domains(request, as_caller())
         for domains in (reply.domains, anew.domains):
-            for each in domains:
-                each.ClearField("as_of_time")
-                each.summary.drift.ClearField("stale_by")
+            for domain in domains:
+                domain.ClearField("as_of_time")
+                domain.summary.drift.ClearField("stale_by")
         assert list(reply.domains) == list(anew.domains)
         return [
             (d.id, d.summary.node_count, d.summary.subtree_node_count, counts(d.summary.versions.values, "value"))
@@ -224,7 +224,7 @@ async def test_paths_only_lists_the_same_domains_and_rejects_filters(root: Contr
     full = (await root.stub.ListDomains(request)).domains
     request.paths_only = True
     assert list((await root.stub.ListDomains(request)).domains) == [
-        domain_pb2.Domain(name=each.name, id=each.id, path=each.path) for each in full
+        domain_pb2.Domain(name=domain.name, id=domain.id, path=domain.path) for domain in full
     ]
     request.tags.append("lab")
     with pytest.raises(grpc.RpcError, match="paths_only"):

@@ -21,19 +21,19 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
 class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
-    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = top, region, zone
+    def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
+        self.top, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture
 async def tree(federation: UnlinkedFederation) -> Tree:
-    top = await federation.start_root()
+    root = await federation.start_root()
     region = await federation.start_below(
-        top, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)
+        root, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)
     )
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-    await top.receive_from(region)
-    return Tree(top, region, zone)
+    await root.receive_from(region)
+    return Tree(root, region, zone)
 
 
 def transfer(to: str, domain: str = "edge-zone-a1", **fields: object) -> domain_pb2.TransferAuthorityRequest:

@@ -41,9 +41,9 @@ def key(number: int) -> str:
 
 
 async def run(at: Controller, line: str, user: str = "admin", *, fails: bool = False) -> str:
-    ran = await ctl(*shlex.split(line), "--server", at.address, "--principal", f"user:{user}")
-    assert bool(ran.exit_code) == fails, ran.out + ran.err
-    return " ".join(f"{ran.out} {ran.err}".split())
+    result = await ctl(*shlex.split(line), "--server", at.address, "--principal", f"user:{user}")
+    assert bool(result.exit_code) == fails, result.out + result.err
+    return " ".join(f"{result.out} {result.err}".split())
 
 
 def import_command(at: Controller, domain: str, *lines: str, header: str = "node,fingerprint") -> str:
@@ -100,9 +100,9 @@ async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Contr
         f"e,{key(0)}": "the key is already registered in another domain",
         'f,"open': "invalid CSV",
     }
-    said = await run(root, import_command(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
+    output = await run(root, import_command(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
     for number, problem in enumerate(problems.values(), 3):
-        assert f"line {number}: {problem}" in said
+        assert f"line {number}: {problem}" in output
     taking = import_command(root, "north", f"theirs,{key(5)}") + " --replace"
     assert "is already in use" in await run(root, taking, "alice", fails=True)
     both = import_command(root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain")
@@ -115,14 +115,14 @@ async def test_node_name_maps_to_one_key(root: Controller) -> None:
         endorsement_pb2.ImportEndorsementKeysRequest(domain="north", entries=[{"node": "a", "fingerprint": key(n)}])
         for n in range(2)
     )
-    calls = (root.api.import_endorsement_keys(each, as_caller("user:admin")) for each in requests)
+    calls = (root.api.import_endorsement_keys(request, as_caller("user:admin")) for request in requests)
     await asyncio.gather(*calls, return_exceptions=True)
     assert sum(bool(hardware.find_listing(root.state, "global", key(n))) for n in range(2)) == 1
     command = import_command(root, "north", f"a,{key(2)}")
     assert "registered with a different key" in await run(root, command, fails=True)
     await run(root, f"{command} --replace", "alice")
-    said = await run(root, "get endorsement-keys --node a")
-    assert [n for n in range(3) if key(n)[:20] in said] == [2]
+    output = await run(root, "get endorsement-keys --node a")
+    assert [n for n in range(3) if key(n)[:20] in output] == [2]
 
 
 async def test_twin_reflects_the_current_and_historical_list(root: Controller) -> None:
@@ -132,8 +132,8 @@ async def test_twin_reflects_the_current_and_historical_list(root: Controller) -
         Key("north", "nodes/boxed", TPM_BINDING),
         tpm_pb2.TpmBinding(endorsement_key=key(1), evidence="TPM_EVIDENCE_LISTED"),
     )
-    said = await run(root, "describe node boxed")
-    assert f"endorsement key registered in north endorsement key hardware-backed {key(1)}" in said
+    output = await run(root, "describe node boxed")
+    assert f"endorsement key registered in north endorsement key hardware-backed {key(1)}" in output
     assert key(1) in await run(root, "describe node boxed --why keys -o json")
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
@@ -150,8 +150,8 @@ async def test_twin_reflects_the_current_and_historical_list(root: Controller) -
 
 async def test_domain_cannot_lift_an_inherited_requirement(root: Controller) -> None:
     await run(root, "set domain global --requires-hardware-keys")
-    said = await run(root, "set domain north --no-requires-hardware-keys", "alice")
-    assert "because its ancestor global requires them" in said
+    output = await run(root, "set domain north --no-requires-hardware-keys", "alice")
+    assert "because its ancestor global requires them" in output
 
 
 async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(root: Controller, tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(root: Contro
 
     def trusting() -> list[str]:
         proof = (manufacturer.certify(public), (), public, wall_clock_ms())
-        return [each for each in ("north", "south") if hardware.verify_manufacturer(root.state, each, *proof).id]
+        return [domain for domain in ("north", "south") if hardware.verify_manufacturer(root.state, domain, *proof).id]
 
     await run(root, f"create tpm-manufacturer north/acme --certificates {tmp_path}/root.der", "alice")
     assert trusting() == ["north"]
@@ -204,18 +204,18 @@ async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
-        top = tree["global"]
+        root = tree["global"]
         for domain in ("zone", "b"):
-            await wait_until_in_sync(top, domain)
+            await wait_until_in_sync(root, domain)
         listing: dict[str, Any] = {"entries": [{"node": "n1", "fingerprint": key(1)}], "durable_at": "global"}
-        await call_rpc(top, "ImportEndorsementKeys", domain="zone", **listing)
-        assert "registered in zone" in await rpc_error_text(top, "ImportEndorsementKeys", domain="b", **listing)
-        assert hardware.find_listing(top.state, "global", key(1)) is None
+        await call_rpc(root, "ImportEndorsementKeys", domain="zone", **listing)
+        assert "registered in zone" in await rpc_error_text(root, "ImportEndorsementKeys", domain="b", **listing)
+        assert hardware.find_listing(root.state, "global", key(1)) is None
 
         zone = await move_zone(tree)
 
         await until(lambda: hardware.find_listing(zone.state, "zone-b", key(1)), "the entry")
-        assert [each.domain for each in hardware.iter_listings(top.state, key(1))] == ["zone-b"]
+        assert [listing.domain for listing in hardware.iter_listings(root.state, key(1))] == ["zone-b"]
 
 
 async def test_join_command_points_to_the_zone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

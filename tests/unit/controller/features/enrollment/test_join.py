@@ -134,7 +134,7 @@ async def test_only_one_concurrent_use_of_a_token_succeeds(zone: EnrollmentHarne
     outcomes = await asyncio.gather(
         *(zone.enroll(token, f"edge-{n}", new_tls_key()) for n in range(8)), return_exceptions=True
     )
-    let_in = [each for each in outcomes if not isinstance(each, BaseException)]
+    let_in = [outcome for outcome in outcomes if not isinstance(outcome, BaseException)]
     assert len(let_in) == 1
     assert len(zone.audited("certificate.enrolled")) == 1
 
@@ -222,19 +222,19 @@ async def test_enrollment_listener_and_main_api_serve_separate_services(zone: En
     assert mine is not None
     async with open_channel(zone.address, (), mine) as channel:
         stub = Stub(channel)
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await stub.GetStatus(controller_pb2.GetStatusRequest(), timeout=10)
-    assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert exc_info.value.code() is grpc.StatusCode.UNIMPLEMENTED
     main = zone.federation.address(DOMAIN)
     async with open_channel(main, (), mine) as channel:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await Stub(channel).GetTrustAnchors(join_pb2.GetTrustAnchorsRequest(), timeout=10)
-    assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert exc_info.value.code() is grpc.StatusCode.UNIMPLEMENTED
     bare = ClientTls(mine.roots_pem, mine.server_name)
     async with open_channel(main, (), bare) as channel:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
+        with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await Stub(channel).GetStatus(controller_pb2.GetStatusRequest(), timeout=10)
-    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 # Recovery.
@@ -262,13 +262,13 @@ async def test_recovery_requires_proof_within_the_grace_period(zone: EnrollmentH
     person = expired_credentials(zone, "alice", days=1, kind=Kind.USER)
     stranger = expired_credentials(zone, "edge-9", days=1)
 
-    async def attempt(shown: Credentials, signer: Any, nonce: bytes | None = None) -> str:
+    async def attempt(presented: Credentials, signer: Any, nonce: bytes | None = None) -> str:
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
         used = begun.nonce if nonce is None else nonce
         request = new_csr(new_tls_key())
         call = zone.join.RecoverCertificate(
             join_pb2.RecoverCertificateRequest(
-                certificate=to_der(shown.leaf), request=request, nonce=used, signature=sign(signer, used, request)
+                certificate=to_der(presented.leaf), request=request, nonce=used, signature=sign(signer, used, request)
             )
         )
         return (await error_code_and_reason(call))[1]
@@ -335,20 +335,20 @@ CLEAN = {grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED, gr
 MUTATIONS = 300
 
 
-def mutate(chance: random.Random, data: bytes) -> bytes:
+def mutate(rng: random.Random, data: bytes) -> bytes:
     """Bytes flipped, cut off, repeated or put in."""
     changed = bytearray(data)
-    for _ in range(chance.randint(1, 4)):
-        at = chance.randrange(len(changed) or 1)
-        match chance.randrange(4):
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(changed) or 1)
+        match rng.randrange(4):
             case 0 if changed:
-                changed[at] ^= 1 << chance.randrange(8)
+                changed[at] ^= 1 << rng.randrange(8)
             case 1:
-                del changed[at : at + chance.randint(1, 40)]
+                del changed[at : at + rng.randint(1, 40)]
             case 2:
-                changed[at:at] = changed[at : at + chance.randint(1, 400)]
+                changed[at:at] = changed[at : at + rng.randint(1, 400)]
             case _:
-                changed[at:at] = chance.randbytes(chance.randint(1, 40))
+                changed[at:at] = rng.randbytes(rng.randint(1, 40))
     return bytes(changed) if changed != data else data + b"\0"
 
 
@@ -357,7 +357,7 @@ async def test_arbitrary_input_returns_a_well_formed_status(
 ) -> None:
     """Requests near to good ones: nothing takes effect, and the good one does afterwards."""
     monkeypatch.setattr(AttemptLimiter, "wait_s", lambda *_: 0.0)
-    chance, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()
+    rng, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()
     old = expired_credentials(zone, "edge-8", days=1)
     for _ in range(MUTATIONS):
         begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
@@ -368,9 +368,9 @@ async def test_arbitrary_input_returns_a_well_formed_status(
             "nonce": begun.nonce,
             "signature": sign(old.key, begun.nonce, request),
         }
-        spoilt = chance.choice(sorted(recovery))
-        recovery[spoilt] = mutate(chance, recovery[spoilt])
-        damaged = mutate(chance, new_csr(key))
+        spoilt = rng.choice(sorted(recovery))
+        recovery[spoilt] = mutate(rng, recovery[spoilt])
+        damaged = mutate(rng, new_csr(key))
         for call in (
             zone.join.RecoverCertificate(join_pb2.RecoverCertificateRequest(**recovery)),
             zone.join.Enroll(join_pb2.EnrollRequest(token=token, node="edge-7", request=damaged)),

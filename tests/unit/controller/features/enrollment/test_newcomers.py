@@ -119,7 +119,7 @@ async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(t
         limited = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{DOMAIN}", "spec": spec})
         await parent.stub.UpdateDomain(limited)
         budgets = (ChildBudgets(parent.replica).for_child(f"zone-{n}-control") for n in (1, 2))
-        assert [12_345 in [use.limit for use in each.usage(0)] for each in budgets] == [True, False]
+        assert [12_345 in [use.limit for use in budget.usage(0)] for budget in budgets] == [True, False]
     assert [downstream.batch_events(f"zone-{n}-control") for n in (1, 2)] == [7, 0]
 
 
@@ -148,8 +148,8 @@ async def test_id_of_a_retired_child_cannot_be_reused(parent: EnrollmentHarness)
 async def test_id_is_assigned_only_once(parent: EnrollmentHarness) -> None:
     tokens = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
     outcomes = await asyncio.gather(*(Child().join(t) for t in tokens), return_exceptions=True)
-    [refused] = [each for each in outcomes if isinstance(each, BaseException)]
-    assert "ENROLLMENT_NAME_TAKEN" in str(refused)
+    [rejection] = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
+    assert "ENROLLMENT_NAME_TAKEN" in str(rejection)
     for name in ("zone-1", DOMAIN):
         code, _, _ = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
         assert code == grpc.StatusCode.ALREADY_EXISTS
@@ -302,7 +302,7 @@ async def test_token_admits_the_configured_number_of_machines(parent: Enrollment
 
     calls = (parent.enroll(token, node, key) for node, key in keys.items())
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    assert sum(isinstance(each, grpc.RpcError) for each in outcomes) == 2
+    assert sum(isinstance(outcome, grpc.RpcError) for outcome in outcomes) == 2
     assert outcomes[0] == first
     assert await parent.enroll(token, "edge-0", keys["edge-0"]) == first
     [listed] = (await parent.stub.ListJoinTokens(enrollment_pb2.ListJoinTokensRequest())).tokens

@@ -28,12 +28,12 @@ async def test_relay_rejects_a_node_token_and_leaves_it_unused(tmp_path: Path) -
         command += ["--root-fingerprint", zone.pinned.fingerprint, "--token"]
         of_node, of_relay = await zone.token(), await zone.token(RELAY)
 
-        refused = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_node])
-        assert refused.exit_code
-        assert "create token --relay" in refused.output
+        rejection = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_node])
+        assert rejection.exit_code
+        assert "create token --relay" in rejection.output
         issued = await enroll([zone.address], zone.pinned, of_node, "edge-7", new_tls_key())
         assert isinstance(issued, IssuedChain)
 
-        ran = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_relay])
-        assert ran.exit_code == 0, ran.output
+        result = await asyncio.to_thread(CliRunner().invoke, main, [*command, of_relay])
+        assert result.exit_code == 0, result.output
         assert TrustFiles.in_directory(tmp_path / "tls").read().identity.kind is Kind.RELAY

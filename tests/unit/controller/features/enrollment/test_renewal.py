@@ -128,7 +128,7 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enr
     ).revocation.spec
     assert spec.principal == "node:edge-7"
     listed = await zone.stub.ListRevocations(revocation_pb2.ListRevocationsRequest(principal="node:edge-7"))
-    assert [each.spec.certificates.fingerprint for each in listed.revocations] == [fingerprint(taken.leaf)]
+    assert [revocation.spec.certificates.fingerprint for revocation in listed.revocations] == [fingerprint(taken.leaf)]
 
 
 async def test_machine_automatically_recovers_an_expired_certificate(zone: EnrollmentHarness) -> None:
@@ -186,10 +186,10 @@ async def test_only_a_relay_can_forward_another_machines_renewal(zone: Enrollmen
 
 async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
     service = RenewalService(DOMAIN, None, None, None)
-    with pytest.raises(ServiceError, match="has no CA") as caught:
+    with pytest.raises(ServiceError, match="has no CA") as exc_info:
         await service.renew_certificate(renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here"))
-    assert caught.value.reason == "CA_UNAVAILABLE"
-    assert as_rejection(caught.value) is None
+    assert exc_info.value.reason == "CA_UNAVAILABLE"
+    assert as_rejection(exc_info.value) is None
 
 
 async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
@@ -222,7 +222,7 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
 async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: EnrollmentHarness) -> None:
     due = read(leaf(zone, "due", DAY * 0.7))
     answers = await asyncio.gather(*(request_renewal(zone, due, due) for _ in range(12)), return_exceptions=True)
-    assert sum(not isinstance(each, BaseException) for each in answers) == 6
+    assert sum(not isinstance(answer, BaseException) for answer in answers) == 6
     assert len(zone.audited("certificate.renewed")) == 6
 
 

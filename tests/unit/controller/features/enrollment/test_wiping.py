@@ -49,9 +49,9 @@ async def lifecycle(zone: EnrollmentHarness, node: str) -> lifecycle_pb2.Lifecyc
     return found
 
 
-async def order(zone: EnrollmentHarness, shown: Credentials) -> str:
+async def order(zone: EnrollmentHarness, presented: Credentials) -> str:
     """Returns the order for the owner of a certificate, or the reason why there is none."""
-    call = zone.join.GetWipeOrder(join_pb2.GetWipeOrderRequest(certificate=to_der(shown.leaf)))
+    call = zone.join.GetWipeOrder(join_pb2.GetWipeOrderRequest(certificate=to_der(presented.leaf)))
     try:
         return str((await call).order)
     except grpc.aio.AioRpcError:
@@ -59,9 +59,9 @@ async def order(zone: EnrollmentHarness, shown: Credentials) -> str:
         return str(info.reason)
 
 
-def confirmation(shown: Credentials, key: TlsKey, order: str) -> join_pb2.ConfirmWipeRequest:
+def confirmation(presented: Credentials, key: TlsKey, order: str) -> join_pb2.ConfirmWipeRequest:
     return join_pb2.ConfirmWipeRequest(
-        certificate=to_der(shown.leaf),
+        certificate=to_der(presented.leaf),
         order=order,
         data_wiped=True,
         signature=sign_with_tls_key(key, wiped_message(order, data_wiped=True)),

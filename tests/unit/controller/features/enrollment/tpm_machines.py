@@ -165,8 +165,8 @@ class Machine:
             certificate=to_der(self.in_files.leaf) if self.in_files else b"",
             run=self.run,
         )
-        for each in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
-            claim.endorsement_keys.add(public=each.public.data, certificate=each.certificate)
+        for endorsement_key in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
+            claim.endorsement_keys.add(public=endorsement_key.public.data, certificate=endorsement_key.certificate)
         return claim
 
     async def proof(self, claim: join_pb2.TpmClaim) -> join_pb2.EnrollByTpmRequest:
@@ -237,4 +237,4 @@ class Machine:
         context = CheckContext(
             self.site.state, AttentionLimits(), DOMAIN, wall_clock_ms() + later_ms, count_nodes=lambda _: 0
         )
-        return [each.kind for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions]
+        return [condition.kind for condition in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions]

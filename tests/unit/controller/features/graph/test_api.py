@@ -163,10 +163,10 @@ async def test_every_write_is_audited(root: Controller) -> None:
     assert actions == ["souverix.v1.GraphService/CreateRelationship", "souverix.v1.GraphService/DeleteRelationship"]
 
 
-async def names(served: Controller, **fields: Any) -> list[str]:
+async def names(controller: Controller, **fields: Any) -> list[str]:
     request = graph_pb2.ListRelationshipsRequest(**fields)
-    found = (await served.stub.ListRelationships(request)).relationships
-    return [each.id for each in found]
+    found = (await controller.stub.ListRelationships(request)).relationships
+    return [relationship.id for relationship in found]
 
 
 async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: Controller) -> None:
@@ -186,7 +186,7 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
     while True:
         request = graph_pb2.ListRelationshipsRequest(page_size=2, page_token=token)
         reply = await root.stub.ListRelationships(request)
-        paged += [each.id for each in reply.relationships]
+        paged += [relationship.id for relationship in reply.relationships]
         token = reply.next_page_token
         if not token:
             break

@@ -48,15 +48,15 @@ async def fleet(root: Controller) -> Controller:
     return root
 
 
-async def get_grouped_graph(served: Controller, **fields: Any) -> Any:
-    return await served.stub.GetGroupedGraph(graph_pb2.GetGroupedGraphRequest(include_subtree=True, **fields))
+async def get_grouped_graph(controller: Controller, **fields: Any) -> Any:
+    return await controller.stub.GetGroupedGraph(graph_pb2.GetGroupedGraphRequest(include_subtree=True, **fields))
 
 
 def healths(reply: Any, type_: int) -> dict[tuple[str, str], tuple[str, int]]:
     return {
         (getattr(edge, "from"), edge.to): (
             enum_field_name(edge.health, "state"),
-            sum(each.edge_count for each in edge.counts),
+            sum(count.edge_count for count in edge.counts),
         )
         for edge in reply.edges
         if edge.type == type_
@@ -107,11 +107,11 @@ async def test_grouped_impact_equals_the_sum_of_per_node_impact(fleet: Controlle
     for vertex in ("nodes/r1", "nodes/r2", "controllers/global-control", "domains/zone-2"):
         single = (await fleet.stub.GetImpact(graph_pb2.GetImpactRequest(vertex=vertex))).impacts
         sums = Counter[tuple[int, bool]]()
-        for each in (await get_grouped_graph(fleet, failing_vertex=vertex)).impacts:
-            sums[each.edge_type, True] += each.lost_node_count
-            sums[each.edge_type, False] += each.node_count - each.lost_node_count
+        for impact in (await get_grouped_graph(fleet, failing_vertex=vertex)).impacts:
+            sums[impact.edge_type, True] += impact.lost_node_count
+            sums[impact.edge_type, False] += impact.node_count - impact.lost_node_count
         assert single
-        assert sums == Counter((each.edge_type, each.lost) for each in single), vertex
+        assert sums == Counter((impact.edge_type, impact.lost) for impact in single), vertex
 
 
 async def test_nodes_without_a_relationship_are_not_read(fleet: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,11 +139,11 @@ async def test_oversized_graph_is_flagged_as_truncated_and_has_no_dangling_edges
 
 async def test_a_zone_does_not_know_the_health_of_an_edge_to_its_neighbour(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("ours", "global")
+        root, zone = tree.add("global"), tree.add("ours", "global")
         await tree.start()
         await until(zone.session_up, "the session")
-        await create_sample_fleet(top)
-        await create_relationship(top, graph_pb2.RelationshipSpec(from_domain="ours", to_node="n1", type=MEDIA))
+        await create_sample_fleet(root)
+        await create_relationship(root, graph_pb2.RelationshipSpec(from_domain="ours", to_node="n1", type=MEDIA))
         await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
         assert healths(await get_grouped_graph(zone), MEDIA) == {("domains/ours", "nodes/n1"): ("UNKNOWN", 1)}
 
@@ -154,7 +154,7 @@ async def test_a_collapsed_domain_stands_in_for_its_contents(fleet: Controller) 
     for vertex in (CORES, "nodes/c1", "controllers/global-control"):
         whole = await get_grouped_graph(fleet, failing_vertex=vertex)
         folded = await get_grouped_graph(fleet, failing_vertex=vertex, outline=outline)
-        names = {each.name for each in folded.vertices}
+        names = {other_vertex.name for other_vertex in folded.vertices}
         assert not names & {GATEWAYS, "nodes/r1"}
         assert {impact.vertex for impact in folded.impacts} <= names
         node_count = sum(impact.node_count for impact in whole.impacts)

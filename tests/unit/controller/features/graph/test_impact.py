@@ -34,10 +34,10 @@ def naive_lost(edges: set[Edge], failing: str) -> set[str]:
 @given(edges=EDGES)
 def test_affected_and_lost_vertices_match_a_naive_model(edges: set[Edge]) -> None:
     found = impact(edges, "a")
-    assert {each.vertex for each in found} == naive_reverse(edges, "a")
-    assert {each.vertex for each in found if each.lost} == naive_lost(edges, "a")
+    assert {impact.vertex for impact in found} == naive_reverse(edges, "a")
+    assert {impact.vertex for impact in found if impact.lost} == naive_lost(edges, "a")
     assert [(e.distance, e.vertex) for e in found] == sorted((e.distance, e.vertex) for e in found)
-    by_name = {each.vertex: each.distance for each in found} | {"a": 0}
+    by_name = {impact.vertex: impact.distance for impact in found} | {"a": 0}
     for each in found:
         assert by_name[each.via] == each.distance - 1
         assert Edge(each.vertex, each.via, edge("a", "b").type) in edges
@@ -45,7 +45,7 @@ def test_affected_and_lost_vertices_match_a_naive_model(edges: set[Edge]) -> Non
 
 def test_mutually_dependent_vertices_are_affected_but_not_lost() -> None:
     found = impact({edge("b", "c"), edge("c", "b"), edge("b", "a")}, "a")
-    assert [(each.vertex, each.lost) for each in found] == [("b", False), ("c", False)]
+    assert [(impact.vertex, impact.lost) for impact in found] == [("b", False), ("c", False)]
 
 
 def test_alternative_path_is_counted() -> None:
@@ -68,4 +68,4 @@ def test_search_respects_depth_and_limit() -> None:
 def test_search_stops_at_a_vertex_that_does_not_propagate_failure() -> None:
     chain = {edge("node", "child"), edge("child", "parent")}
     found, _ = find_affected({"parent"}, incoming_edges(chain), outgoing_edges(chain), lambda v: v != "child", 32)
-    assert [each.vertex for each in found] == ["child"]
+    assert [impact.vertex for impact in found] == ["child"]

@@ -36,8 +36,8 @@ OK, DEGRADED = graph_pb2.EDGE_HEALTH_STATE_OK, graph_pb2.EDGE_HEALTH_STATE_DEGRA
 DOWN, UNKNOWN = graph_pb2.EDGE_HEALTH_STATE_DOWN, graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
 
 
-async def around(served: Controller, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:
-    reply: graph_pb2.GetGraphResponse = await served.stub.GetGraph(graph_pb2.GetGraphRequest(root=root, **fields))
+async def around(controller: Controller, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:
+    reply: graph_pb2.GetGraphResponse = await controller.stub.GetGraph(graph_pb2.GetGraphRequest(root=root, **fields))
     return reply
 
 
@@ -45,8 +45,8 @@ def edges_of(reply: graph_pb2.GetGraphResponse) -> set[tuple[str, str, str]]:
     return {(getattr(e, "from"), e.to, graph_pb2.EdgeType.Name(e.type).removeprefix("EDGE_TYPE_")) for e in reply.edges}
 
 
-async def health(served: Controller, edge: graph_pb2.Relationship) -> graph_pb2.EdgeHealth:
-    got = await served.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=edge.name))
+async def health(controller: Controller, edge: graph_pb2.Relationship) -> graph_pb2.EdgeHealth:
+    got = await controller.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=edge.name))
     found: graph_pb2.EdgeHealth = got.relationship.health
     return found
 
@@ -227,8 +227,8 @@ async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative
     await create_relationship(root, relationship_spec("n3", "core", MEDIA))
     await create_relationship(root, relationship_spec("n1", "n3", BYPASS))
     reply = await root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core"))
-    told = [(i.vertex, graph_pb2.EdgeType.Name(i.edge_type), i.lost, i.remaining, i.bypasses) for i in reply.impacts]
-    assert told == [
+    impacts = [(i.vertex, graph_pb2.EdgeType.Name(i.edge_type), i.lost, i.remaining, i.bypasses) for i in reply.impacts]
+    assert impacts == [
         ("nodes/n1", "EDGE_TYPE_SIGNALING", True, 0, 0),
         ("nodes/n2", "EDGE_TYPE_SIGNALING", False, 1, 0),
         ("nodes/n3", "EDGE_TYPE_MEDIA", True, 0, 0),

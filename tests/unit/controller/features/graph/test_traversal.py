@@ -15,11 +15,11 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
     distances = {root: 0}
     for step in range(1, depth + 1):
         for vertex in [v for v, d in distances.items() if d == step - 1]:
-            for each in edges:
-                if each.start == vertex:
-                    distances.setdefault(each.end, step)
-                elif each.end == vertex and not directed:
-                    distances.setdefault(each.start, step)
+            for edge in edges:
+                if edge.start == vertex:
+                    distances.setdefault(edge.end, step)
+                elif edge.end == vertex and not directed:
+                    distances.setdefault(edge.start, step)
     return distances
 
 
@@ -30,12 +30,12 @@ def test_traversal_matches_a_naive_search(edges: set[Edge], depth: int, directed
     assert dict(zip(found.vertices, found.distances, strict=True)) == expected
     assert found.vertices == sorted(expected, key=lambda v: (expected[v], v))
     inner = {v for v, d in expected.items() if d < depth}
-    told = [each for edges_ in found.edges for each in edges_]
-    assert len(told) == len(set(told))
-    assert set(told) == {e for e in edges if e.start in inner or (e.end in inner and not directed)}
+    listed_edges = [other_edge for edges_ in found.edges for other_edge in edges_]
+    assert len(listed_edges) == len(set(listed_edges))
+    assert set(listed_edges) == {e for e in edges if e.start in inner or (e.end in inner and not directed)}
     for place, edges_ in enumerate(found.edges):
-        for each in edges_:
-            assert place == max(found.vertices.index(each.start), found.vertices.index(each.end))
+        for edge in edges_:
+            assert place == max(found.vertices.index(edge.start), found.vertices.index(edge.end))
     assert not found.truncated
 
 

@@ -27,19 +27,19 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(graph_watches, "POLL_INTERVAL_S", 0.01)
 
 
-def watch_graph(served: Controller, token: str = "", **fields: Any) -> Steps:
+def watch_graph(controller: Controller, token: str = "", **fields: Any) -> Steps:
     request = graph_pb2.WatchGraphRequest(**{"root": "nodes/n1", "resume_token": token, **fields})
-    stream: Steps = served.stub.WatchGraph(request, timeout=20)
+    stream: Steps = controller.stub.WatchGraph(request, timeout=20)
     return stream
 
 
 async def until_bookmark(steps: Steps) -> list[graph_pb2.WatchGraphResponse]:
-    told = []
+    received = []
     async for step in steps:
-        told.append(step)
+        received.append(step)
         if step.HasField("bookmark"):
             break
-    return told
+    return received
 
 
 def edges_in(steps: list[graph_pb2.WatchGraphResponse]) -> dict[str, int]:
@@ -60,10 +60,10 @@ async def test_health_change_is_sent_without_an_edge_write(root: Controller) -> 
     assert first[0].vertex.name == "nodes/n1"
     assert edges_in(first)["SIGNALING"] == graph_pb2.EDGE_HEALTH_STATE_OK
     await write_link_state(root, "n2", "zone-1", "DISCONNECTED")
-    told = await until_bookmark(steps)
-    assert [s.vertex.name for s in told if s.HasField("vertex")] == ["nodes/n2"]
-    assert edges_in(told) == {"SIGNALING": graph_pb2.EDGE_HEALTH_STATE_DOWN}
-    assert told[-2].edge.health.reason == "nodes/n2 is DISCONNECTED"
+    received = await until_bookmark(steps)
+    assert [s.vertex.name for s in received if s.HasField("vertex")] == ["nodes/n2"]
+    assert edges_in(received) == {"SIGNALING": graph_pb2.EDGE_HEALTH_STATE_DOWN}
+    assert received[-2].edge.health.reason == "nodes/n2 is DISCONNECTED"
 
 
 async def test_removed_edges_are_sent_before_their_vertices(root: Controller) -> None:
@@ -73,11 +73,11 @@ async def test_removed_edges_are_sent_before_their_vertices(root: Controller) ->
     first = await until_bookmark(steps)
     assert len(first) == 4
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=edge.name))
-    told = await until_bookmark(steps)
-    assert [s.WhichOneof("step") for s in told] == ["removed_edge", "removed_vertex", "bookmark"]
-    assert told[0].removed_edge.relationship == edge.name
-    assert not told[0].removed_edge.HasField("health")
-    assert told[1].removed_vertex == "nodes/n2"
+    received = await until_bookmark(steps)
+    assert [s.WhichOneof("step") for s in received] == ["removed_edge", "removed_vertex", "bookmark"]
+    assert received[0].removed_edge.relationship == edge.name
+    assert not received[0].removed_edge.HasField("health")
+    assert received[1].removed_vertex == "nodes/n2"
 
 
 async def test_resumed_watch_sends_a_bookmark_if_unchanged_and_restarts_otherwise(root: Controller) -> None:

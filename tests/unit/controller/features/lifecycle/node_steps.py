@@ -24,8 +24,8 @@ async def submit(controller: Controller, *decisions: Callable[[Proposal], object
     """Commits what all of them draft, in one commit."""
 
     def decide(proposal: Proposal) -> None:
-        for each in decisions:
-            each(proposal)
+        for decision in decisions:
+            decision(proposal)
 
     await controller.replica.journal().submit(decide)
 
@@ -59,8 +59,8 @@ def draft_connected_node(proposal: Proposal, node: str, health: Any = OK) -> Non
 def draft_transition(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought: Any) -> None:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
-    asked = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
-    entered = apply_transition(winner.body() if winner else None, asked, proposal.wall_ms)
+    request = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
+    entered = apply_transition(winner.body() if winner else None, request, proposal.wall_ms)
     proposal.write(*key, entered, principal="user:alice")
 
 

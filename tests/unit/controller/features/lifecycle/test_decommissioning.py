@@ -35,12 +35,12 @@ EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Controller]:
     """A controller with the node n1, which it decommissions."""
     monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
-    async with serve_root(tmp_path) as served:
-        await submit(served, lambda p: draft_node(p, "n1"))
-        await submit(served, lambda p: draft_transition(p, "n1", LifecycleTrigger.START_DECOMMISSION))
-        leader_task = DecommissionReconciler(served.replica)
-        task = asyncio.create_task(leader_task.run(served.replica.journal()))
-        yield served
+    async with serve_root(tmp_path) as controller:
+        await submit(controller, lambda p: draft_node(p, "n1"))
+        await submit(controller, lambda p: draft_transition(p, "n1", LifecycleTrigger.START_DECOMMISSION))
+        leader_task = DecommissionReconciler(controller.replica)
+        task = asyncio.create_task(leader_task.run(controller.replica.journal()))
+        yield controller
         assert not task.done()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -72,14 +72,14 @@ def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
 async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controller) -> None:
     await answer(controller, 1, "SUCCEEDED")
     await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
-    assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
+    assert [command.action.complete_step.step for command in commands(controller)] == [MOVED, EXPORTED]
     await until(lambda: lifecycle_stage(controller) is LifecycleStage.RETIRED)
     reasons = [
         write.body().reason for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
     ]
     assert any("digest sha256:12" in reason for reason in reasons)
     audited = [item.write.body() for item in controller.replica.state.audits]
-    assert [each.reason for each in audited if each.action == "node.decommission_step"] == [
+    assert [record.reason for record in audited if record.action == "node.decommission_step"] == [
         lifecycle_pb2.DecommissionStep.Name(step) for step in (1, 2, 3, 4)
     ]
 

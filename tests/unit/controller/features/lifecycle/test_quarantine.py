@@ -38,10 +38,10 @@ LATE = timedelta(hours=1)
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with the reconciler under test."""
-    async with serve_root(tmp_path) as served:
-        leader_task = QuarantineReconciler(served.replica)
-        task = asyncio.create_task(leader_task.run(served.replica.journal()))
-        yield served
+    async with serve_root(tmp_path) as controller:
+        leader_task = QuarantineReconciler(controller.replica)
+        task = asyncio.create_task(leader_task.run(controller.replica.journal()))
+        yield controller
         assert not task.done()
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -83,8 +83,8 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     assert entered.exit_condition == "the node's health is OK"
     assert entered.decided_by == "controller:global-control"
     audited = [item.write.body() for item in controller.replica.state.audits]
-    told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
-    assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
+    quarantines = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
+    assert quarantines == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
     [ruled] = controller.audited("node.quarantined")
     assert (ruled.origin, ruled.changes[0].new_value) == (audit_pb2.AUDIT_ORIGIN_RULE, "QUARANTINED")
 

@@ -42,8 +42,8 @@ DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 @contextlib.asynccontextmanager

@@ -42,25 +42,25 @@ MODULES = (
 MOVE = {"domain": "zone", "parent": "b", "successor": "zone-b"}
 
 
-async def call_rpc(place: Controller, method: str, user: str = "", **fields: Any) -> Any:
+async def call_rpc(controller: Controller, method: str, user: str = "", **fields: Any) -> Any:
     kind = next(getattr(m, f"{method}Request") for m in MODULES if hasattr(m, f"{method}Request"))
     metadata = (("souverix-principal", user),) if user else PRINCIPAL
-    return await getattr(place.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
+    return await getattr(controller.stub, method)(kind(**fields), timeout=DEADLINE_S, metadata=metadata)
 
 
-async def rpc_error_text(place: Controller, method: str, user: str = "", **fields: Any) -> str:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await call_rpc(place, method, user, **fields)
-    return f"{refused.value.code().name}: {refused.value.details()}"
+async def rpc_error_text(controller: Controller, method: str, user: str = "", **fields: Any) -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
+        await call_rpc(controller, method, user, **fields)
+    return f"{exc_info.value.code().name}: {exc_info.value.details()}"
 
 
-async def wait_for_move(root: Controller, said: str) -> move_pb2.Move:
+async def wait_for_move(root: Controller, expected_text: str) -> move_pb2.Move:
     """Waits until the move of the zone is in a phase, or waits for something."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             with root.replica.changes.subscribe() as commits:
                 move: move_pb2.Move = (await call_rpc(root, "GetMove", domain="zone")).move
-                if said in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
+                if expected_text in f"{move_pb2.MovePhase.Name(move.phase)} {move.waiting_for}":
                     return move
                 await commits.next(timeout_s=0.2)
 

@@ -52,8 +52,8 @@ async def write_versions(region: Controller, version: str) -> None:
 def is_copied(root: Controller, version: str) -> list[bool]:
     policies, desired = (root.state.siblings(k._replace(domain="zone-b")) for k in (OWN, DESIRED))
     return [
-        any(each.body().version == version for each in policies),
-        any(each.body().components["app"].target_version == version for each in desired),
+        any(policy.body().version == version for policy in policies),
+        any(other_write.body().components["app"].target_version == version for other_write in desired),
         f"nodes/{version}" in root.state.iter_subjects("zone-b", "nodes"),
     ]
 
@@ -62,7 +62,7 @@ async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: 
     """Lets time pass until there are items of a kind, or none. Returns their causes."""
     for _ in range(60):
         items = (await call_rpc(root, "ListAttentionItems")).items
-        if bool(found := [each.cause for each in items if each.kind == kind]) == shown:
+        if bool(found := [item.cause for item in items if item.kind == kind]) == shown:
             return " ".join(found)
         await root.clock.advance(seconds=1)
     raise AssertionError(items)
@@ -78,8 +78,8 @@ async def assert_shut_out(tree: ControllerTree) -> None:
 
 
 def writers_in(root: Controller, action: str) -> set[str]:
-    records = (each.write.body() for each in root.state.audits)
-    return {each.details["writers"] for each in records if each.action == action}
+    records = (entry.write.body() for entry in root.state.audits)
+    return {record.details["writers"] for record in records if record.action == action}
 
 
 async def test_copying_stops_once_the_former_parent_confirms_the_move(tree: ControllerTree) -> None:
@@ -121,8 +121,8 @@ async def test_late_compromise_report_from_the_former_parent_reaches_the_success
     top = create_child_ca(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
     key = new_tls_key().public_key()
     zone, successor = (
-        CertificateAuthority(domain=each, certificates=[to_der(top.issue_ca(key, each, now))])
-        for each in ("zone", "zone-b")
+        CertificateAuthority(domain=domain, certificates=[to_der(top.issue_ca(key, domain, now))])
+        for domain in ("zone", "zone-b")
     )
     await root.write(trust_key("zone-b"), successor)
     await unconfirmed_move["a"].write(
@@ -131,7 +131,7 @@ async def test_late_compromise_report_from_the_former_parent_reaches_the_success
 
     def withdrawn() -> list[int | None]:
         trust = read_domain_trust(unconfirmed_move["zone-b"].state, "zone-b")
-        return [each.compromised_ms for each in trust.withdrawn.values()] if trust and trust.is_rotating else []
+        return [entry.compromised_ms for entry in trust.withdrawn.values()] if trust and trust.is_rotating else []
 
     await until(lambda: withdrawn() == [1000], "the theft at the successor")
     request = rotation_pb2.StartRotationRequest(domain="zone", compromise_time={"seconds": 1})

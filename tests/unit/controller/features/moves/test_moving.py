@@ -56,9 +56,9 @@ async def test_move_preserves_acknowledged_writes_and_history(tree: ControllerTr
 
     assert successor.state.authority.get_path("zone-b") == ("global", "b", "zone-b")
     assert successor.state.authority.get_path("a") is None
-    assert all(exists(successor.state, "zone-b", f"policies/{each}") for each in acknowledged)
-    for place in (root, tree["b"], successor):
-        home = find_node_placement(place.state, "nodes/n1")
+    assert all(exists(successor.state, "zone-b", f"policies/{name}") for name in acknowledged)
+    for controller in (root, tree["b"], successor):
+        home = find_node_placement(controller.state, "nodes/n1")
         assert home is not None
         assert (home.domain, home.disputed) == ("zone-b", False)
     await until(lambda: successor.replica.is_leader, "the successor's leader")
@@ -76,7 +76,7 @@ async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
         await call_rpc(tree[domain], "CreatePolicy", domain=domain, policy_id="sip", spec=spec)
-    runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
+    runs = [DomainRun(domain, domain, "policies/sip").key_in(domain) for domain in domains]
     await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
     await call_rpc(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
     assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {"app"} == {"a", "zone"}
@@ -190,9 +190,9 @@ async def test_lossy_move_is_rejected_with_all_blockers(tree: ControllerTree) ->
     await zone.stop()
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
     await tree["a"].create_policy("a", "later", durable_at="global")
-    said = await rpc_error_text(root, "StartMove", **MOVE)
+    message = await rpc_error_text(root, "StartMove", **MOVE)
     for reason in ("child domains rack", "unfinished commands", "zone/r would be lost"):
-        assert reason in said
+        assert reason in message
 
 
 async def test_a_zone_that_is_not_in_sync_does_not_move(tree: ControllerTree) -> None:
@@ -220,14 +220,14 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
     # The zone holds a certificate for the path of the successor. So nobody else gets that id.
     region = tree["b"]
     await until(lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end")
-    for place in (root, region):
-        taken = await rpc_error_text(place, "CreateDomain", domain_id="zone-b", spec={"parent": place.domain})
+    for controller in (root, region):
+        taken = await rpc_error_text(controller, "CreateDomain", domain_id="zone-b", spec={"parent": controller.domain})
         assert "is permanently reserved for the successor of zone" in taken
         token = enrollment_pb2.CreateJoinTokenRequest(
             domain="b", spec={"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone-b"}
         )
         with pytest.raises(grpc.aio.AioRpcError, match="successor of zone"):
-            await place.stub.CreateJoinToken(token, metadata=PRINCIPAL)
+            await controller.stub.CreateJoinToken(token, metadata=PRINCIPAL)
 
     await call_rpc(root, "StartMove", **MOVE)
     await wait_for_move(root, "COPIED")

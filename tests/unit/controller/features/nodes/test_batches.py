@@ -109,9 +109,9 @@ async def test_callers_see_their_original_batch_request_id(root: Controller) -> 
     assert event.record.request_id == "b-1"
 
     other = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v2"), request_id="b-1")
-    (refused,) = (await root.stub.BatchUpdateNodes(other)).results
-    assert refused.status.metadata["request_id"] == "b-1"
-    assert "request_id 'b-1' was already used" in refused.status.message
+    (rejection,) = (await root.stub.BatchUpdateNodes(other)).results
+    assert rejection.status.metadata["request_id"] == "b-1"
+    assert "request_id 'b-1' was already used" in rejection.status.message
 
 
 async def test_retried_batch_generates_the_same_ids(root: Controller) -> None:

@@ -35,49 +35,49 @@ def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> 
 
 
 async def test_history_contains_every_transition_even_within_one_commit(tmp_path: Path) -> None:
-    async with serve_root(tmp_path) as served:
+    async with serve_root(tmp_path) as controller:
 
         def flap(proposal: Proposal) -> None:
             write_node(proposal, ROOT)
             for number in range(70):
                 write_link(proposal, ROOT, AUTONOMOUS if number % 2 else LIVE, f"r{number}")
 
-        await served.replica.journal().submit(flap)
+        await controller.replica.journal().submit(flap)
         request = node_pb2.ListEventsRequest(node="n1", aspects=["link_state"])
-        reply = await served.stub.ListEvents(request)
+        reply = await controller.stub.ListEvents(request)
         reasons = [event.record.document["reason"] for event in reply.events]
         assert reasons == [f"r{number}" for number in reversed(range(70))]
         assert reply.HasField("as_of_time")
 
 
 async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_live(tmp_path: Path) -> None:
-    async with serve_zone(tmp_path, full_autonomy()) as (served, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (controller, root):
         root.submit(lambda p: write_node(p, ROOT))
         root.submit(lambda p: write_link(p, ROOT, LIVE))
-        await replicate_log(root, served)
-        served.scripted.up.add(root.name)
+        await replicate_log(root, controller)
+        controller.scripted.up.add(root.name)
         get = node_pb2.GetNodeRequest(name="nodes/n1")
-        known = (await served.stub.GetNode(get)).node.connectivity
+        known = (await controller.stub.GetNode(get)).node.connectivity
         assert known.link.mode == LIVE
         assert not known.HasField("unreachable_since_time")
         assert known.sync_debt.behind.ToMilliseconds() == 0
-        assert await _summary(served) == {LIVE: 1}
+        assert await _summary(controller) == {LIVE: 1}
 
-        served.scripted.up.clear()
-        served.scripted.known_s[root.name] = time.monotonic()
+        controller.scripted.up.clear()
+        controller.scripted.known_s[root.name] = time.monotonic()
         cut_s = time.time()
-        unknown = (await served.stub.GetNode(get)).node.connectivity
+        unknown = (await controller.stub.GetNode(get)).node.connectivity
         assert not unknown.HasField("link")
         assert unknown.last_known.mode == LIVE
         assert abs(unknown.unreachable_since_time.ToMilliseconds() / 1000 - cut_s) < 1
-        assert await _summary(served) == {UNSPECIFIED: 1}
+        assert await _summary(controller) == {UNSPECIFIED: 1}
         listed = node_pb2.ListNodesRequest(domain=ROOT, filter="mode = LIVE")
-        assert not (await served.stub.ListNodes(listed)).nodes
+        assert not (await controller.stub.ListNodes(listed)).nodes
         domain = domain_pb2.GetDomainRequest(name=f"domains/{ROOT}")
-        assert (await served.stub.GetDomain(domain)).domain.controller_mode == AUTONOMOUS
+        assert (await controller.stub.GetDomain(domain)).domain.controller_mode == AUTONOMOUS
 
 
-async def _summary(served: Controller) -> dict[int, int]:
+async def _summary(controller: Controller) -> dict[int, int]:
     request = domain_pb2.GetDomainRequest(name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    summary = (await served.stub.GetDomain(request)).domain.summary
-    return {each.mode: each.node_count for each in summary.modes}
+    summary = (await controller.stub.GetDomain(request)).domain.summary
+    return {mode.mode: mode.node_count for mode in summary.modes}

@@ -52,7 +52,7 @@ async def node(root: Controller, node_id: str, **query: Any) -> node_pb2.Node:
 
 async def ids(root: Controller, **query: Any) -> list[str]:
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))
-    return [each.id for each in reply.nodes]
+    return [node.id for node in reply.nodes]
 
 
 @pytest.fixture
@@ -81,8 +81,12 @@ async def test_get_returns_full_drift_details(root_with_drift: Controller) -> No
 
 async def test_lists_show_counts_and_filter_by_drift(root_with_drift: Controller) -> None:
     reply = await root_with_drift.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL))
-    shown = {each.id: each.drift for each in reply.nodes}
-    assert {name: each.state for name, each in shown.items()} == {"exact": IN_SPEC, "old": DRIFTING, "silent": UNKNOWN}
+    shown = {node.id: node.drift for node in reply.nodes}
+    assert {name: component.state for name, component in shown.items()} == {
+        "exact": IN_SPEC,
+        "old": DRIFTING,
+        "silent": UNKNOWN,
+    }
     assert shown["old"].drifting_object_count == 1
     assert not shown["old"].version_drifts
     assert await ids(root_with_drift, filter="score >= 2") == ["old"]

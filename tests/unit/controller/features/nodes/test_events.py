@@ -37,12 +37,12 @@ OK = node_pb2.RUNTIME_HEALTH_OK
 def state(version: str = "1.0", **components: str) -> node_pb2.ActualState:
     """A healthy report. Updates are written as "2:SOAKING 1:FAILED": start time and state, the newest first."""
     idle = [] if "app" in components else running_app(version)
-    made = node_pb2.ActualState(components=idle, runtime={"health": OK})
+    state = node_pb2.ActualState(components=idle, runtime={"health": OK})
     for name, updates in components.items():
-        component = made.components.add(name=name, version=version, health=OK)
-        for start, word in (each.split(":") for each in updates.split()):
+        component = state.components.add(name=name, version=version, health=OK)
+        for start, word in (part.split(":") for part in updates.split()):
             component.updates.add(state=f"UPDATE_STATE_{word}", start_time={"seconds": int(start)})
-    return made
+    return state
 
 
 async def transit(root: Controller, word: str, **details: Any) -> None:
@@ -64,7 +64,7 @@ async def active(root: Controller) -> Controller:
 
 async def list_all_events(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEventsResponse:
     """All pages as one."""
-    request = node_pb2.ListEventsRequest(kinds=[f"EVENT_KIND_{each}" for each in kinds], **query)
+    request = node_pb2.ListEventsRequest(kinds=[f"EVENT_KIND_{kind}" for kind in kinds], **query)
     whole = node_pb2.ListEventsResponse()
     while True:
         reply = await root.stub.ListEvents(request)
@@ -75,7 +75,7 @@ async def list_all_events(root: Controller, *kinds: str, **query: Any) -> node_p
 
 
 async def states(root: Controller, kind: str) -> str:
-    return " ".join(each.state for each in reversed((await list_all_events(root, kind)).events))
+    return " ".join(event.state for event in reversed((await list_all_events(root, kind)).events))
 
 
 async def twin(root: Controller) -> node_pb2.Node:
@@ -193,24 +193,24 @@ async def test_a_node_that_moves_away_and_back_keeps_the_events_of_each_stay(act
     assert await states(active, "DRIFT") == "IN_SPEC"
     for domain, result in (("global", "FAILED"), ("a1", "STUCK")):
         events = (await list_all_events(active, "UPDATE", domain=domain)).events
-        assert [each.state for each in events] == [result, "STARTED"]
+        assert [event.state for event in events] == [result, "STARTED"]
         request = node_pb2.GetNodeRequest(name=NODE, as_of_time=events[0].receive_time)
         assert result in (await active.stub.GetNode(request)).node.lifecycle.reason
 
 
 def random_past(root: Controller, seed: int, patch: pytest.MonkeyPatch) -> list[Any]:
     """Gives a controller a random log, and returns its commits."""
-    made = RandomFleet(seed, nodes=3)
+    fleet = RandomFleet(seed, nodes=3)
     for _ in range(120):
-        made.step()
-    commits = made.controller.commits
+        fleet.step()
+    commits = fleet.controller.commits
 
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + 1]
 
-    patch.setattr(root.replica, "state", made.controller.replayed())
+    patch.setattr(root.replica, "state", fleet.controller.replayed())
     patch.setattr(root.replica, "read_commits", read)
-    patch.setattr(fleet_events, "wall_clock_ms", lambda: made.controller.now_ms)
+    patch.setattr(fleet_events, "wall_clock_ms", lambda: fleet.controller.now_ms)
     part = fleet_events.FleetEvents(root.replica)
     patch.setattr(root.stub, "ListEvents", lambda request: part.list_events(request, Caller("", "")))
     return commits
@@ -222,10 +222,10 @@ async def test_drift_events_match_the_twin_at_every_point_in_time(
 ) -> None:
     commits = random_past(root, seed, monkeypatch)
     reply = await list_all_events(root, "DRIFT")
-    dated = [(each.receive_time.ToMilliseconds(), each) for each in reply.events]
+    dated = [(event.receive_time.ToMilliseconds(), event) for event in reply.events]
     assert dated
     assert not reply.HasField("incomplete_until_time")
-    times = {each.time_ms for each in commits} | {at - d for at, _ in dated for d in (0, 1)}
+    times = {commit.time_ms for commit in commits} | {at - d for at, _ in dated for d in (0, 1)}
     for node in ("n000", "n001", "n002"):
         subject, expected = f"nodes/{node}", "UNKNOWN"
         for time_ms in sorted(times):
@@ -283,9 +283,9 @@ async def test_list_reports_its_incomplete_period_and_fabricates_no_events(
         commits[:] = prune_commits(commits, old.events)
     reply = await list_all_events(root, "DRIFT", page_size=1)
     until_ms = reply.incomplete_until_time.ToMilliseconds()
-    missing = [each for each in whole if each not in reply.events]
-    assert max(each.receive_time.ToMilliseconds() for each in missing) <= until_ms < commits[-1].time_ms
-    assert all(each in whole for each in reply.events)
+    missing = [entry for entry in whole if entry not in reply.events]
+    assert max(entry.receive_time.ToMilliseconds() for entry in missing) <= until_ms < commits[-1].time_ms
+    assert all(event in whole for event in reply.events)
 
 
 async def test_invalid_queries_are_rejected(active: Controller, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,14 +52,14 @@ async def test_each_key_of_a_merged_configuration_is_explained(upgraded: Control
         "absent": [],
     }.items():
         chain = (await explain(upgraded, f"{field}.{key}")).chain
-        assert [(each.role, each.event.resource) for each in chain] == expected, key
+        assert [(link.role, link.event.resource) for link in chain] == expected, key
 
 
 async def test_an_unapproved_edit_is_reported_but_does_not_explain_the_version(upgraded: Controller) -> None:
     await start_rollout(upgraded)
     await edit_policy(upgraded, app("3.0"), needs_approval=True)
     reply = await explain(upgraded, "target_version")
-    assert [each.event.resource for each in reply.chain] == [NAME]
+    assert [link.event.resource for link in reply.chain] == [NAME]
     assert '"2.0"' in str(reply.chain)
     assert '"3.0"' not in str(reply)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node

@@ -123,8 +123,8 @@ async def test_local_node_events_appear_only_in_history(upgraded: Controller) ->
     """They are listed, by severity if wanted, and touch neither the twin nor a read model."""
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
-        told = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
-        await write_report(upgraded, told, LOCAL_EVENT)
+        event = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
+        await write_report(upgraded, event, LOCAL_EVENT)
 
     assert upgraded.replica.nodes.freshness().pending == 0
     now = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
@@ -200,10 +200,10 @@ async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch:
 @seeds(1, thorough=3)
 async def test_historical_view_matches_the_state_replayed_to_that_commit(root: Controller, seed: int) -> None:
     """On a random history, facts read back to a commit are those of the state folded up to it."""
-    made = RandomFleet(seed, nodes=5)
+    fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
-    replica.state = made.controller.replayed()
-    commits = made.controller.commits
+    replica.state = fleet.controller.replayed()
+    commits = fleet.controller.commits
 
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + 1]
@@ -211,11 +211,11 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
     replica.read_commits = read  # type: ignore[method-assign,assignment]
     remembered = []
     for _ in range(150):
-        made.step()
-        if made.chance.random() < 0.2:
-            now_ms = made.controller.now_ms
-            remembered.append((now_ms, _all_nodes(made.state, now_ms)))
-    replica.state = made.controller.replayed()
+        fleet.step()
+        if fleet.chance.random() < 0.2:
+            now_ms = fleet.controller.now_ms
+            remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
+    replica.state = fleet.controller.replayed()
 
     for now_ms, nodes in remembered:
         for subject, wanted in nodes.items():
@@ -228,9 +228,9 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
 @pytest.mark.parametrize("seed", range(2))
 async def test_historical_list_matches_the_list_at_that_time(root: Controller, seed: int) -> None:
     """On a random history, all nodes read back at once, by the log since, are those of the state folded up to then."""
-    made = RandomFleet(seed, nodes=5)
+    fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
-    commits = made.controller.commits
+    commits = fleet.controller.commits
 
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + (1 if max_bytes == 1 else 7)]
@@ -238,11 +238,11 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
     replica.read_commits = read  # type: ignore[method-assign,assignment]
     remembered = []
     for _ in range(100):
-        made.step()
-        if made.chance.random() < 0.1:
-            now_ms = made.controller.now_ms
-            remembered.append((now_ms, _all_nodes(made.state, now_ms)))
-    replica.state = made.controller.replayed()
+        fleet.step()
+        if fleet.chance.random() < 0.1:
+            now_ms = fleet.controller.now_ms
+            remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
+    replica.state = fleet.controller.replayed()
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
@@ -326,7 +326,7 @@ async def test_update_history_starts_at_factory_delivery(root: Controller) -> No
     await write_report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
     history = reply.node.supply_chain.update_history
-    assert [(each.component, each.previous_version, each.version) for each in history] == [
+    assert [(entry.component, entry.previous_version, entry.version) for entry in history] == [
         ("", "", "1.0"),
         ("gateway", "1.9", "2.0"),
         ("", "1.0", "1.1"),

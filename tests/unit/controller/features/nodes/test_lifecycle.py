@@ -30,12 +30,12 @@ def maintenance_expiry(host: Host) -> None:
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with the node n1, just registered."""
-    async with serve_root(tmp_path, (*FEATURES, maintenance_expiry)) as served:
+    async with serve_root(tmp_path, (*FEATURES, maintenance_expiry)) as controller:
         hardware = supply_chain_pb2.HardwareIdentity(serial="HW-1")
-        await served.stub.CreateNode(
+        await controller.stub.CreateNode(
             node_pb2.CreateNodeRequest(node_id="n1", spec=node_pb2.NodeSpec(hardware=hardware, tags=["lab"]))
         )
-        yield served
+        yield controller
 
 
 def transition_request(transition: str, **fields: Any) -> node_pb2.TransitionNodeRequest:

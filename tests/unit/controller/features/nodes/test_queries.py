@@ -109,7 +109,7 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
         for drift in (node.drift, alone):
             drift.ClearField("last_evaluated_time")
             drift.ClearField("stale_by")
-        alone.unknown_fields[:] = [each.partition(".")[0] for each in alone.unknown_fields]
+        alone.unknown_fields[:] = [field.partition(".")[0] for field in alone.unknown_fields]
         assert node.drift == alone
 
 
@@ -220,6 +220,6 @@ async def test_each_component_can_be_listed_filtered_and_sorted(root: Controller
         "version:* OR target_version:*": ["b"],
     }.items():
         reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(filter=condition, order_by="version.sip"))
-        assert [each.id for each in reply.nodes] == expected, condition
+        assert [node.id for node in reply.nodes] == expected, condition
     actual = reply.nodes[0].actual_state
-    assert (actual.reported_version, [each.version for each in actual.components]) == ("2.9", ["7", "2.9"])
+    assert (actual.reported_version, [component.version for component in actual.components]) == ("2.9", ["7", "2.9"])

@@ -115,20 +115,20 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         report = await fleet.report(at)
         assert decided_resources(report) == {"n1", "^n1", f"^{issued.id}"}
         assert {
-            (each.upstream, each.entry.record.principal, change.old_value, change.new_value)
-            for each in report.decisions
-            for change in each.entry.record.changes
+            (decision.upstream, decision.entry.record.principal, change.old_value, change.new_value)
+            for decision in report.decisions
+            for change in decision.entry.record.changes
             if change.field.endswith("target_version")
         } == {(False, "user:root", "1", "2"), (True, "user:root", "1", "3")}
         after = report.consequences
-        assert [each.state for each in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
+        assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
         assert [each.name for each in after.undelivered_commands] == [issued.name]
         assert not after.unconfirmed_resources
     await fleet.change(ZONE, "4")
     await fleet.as_root(ZONE, "CancelCommand", name=issued.name)
     await fleet.wait(1)
     after = (await fleet.report(ZONE)).consequences
-    assert [each.state for each in after.conflicts] == [conflict_pb2.CONFLICT_STATE_RESOLVED]
+    assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_RESOLVED]
     assert not after.undelivered_commands
     async with fleet.outage():
         assert not (await fleet.report(ZONE)).consequences.conflicts
@@ -181,7 +181,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     await fleet.decide(ZONE, "carried")
     export = controller_pb2.ExportBundleRequest(audience="region-control")
     replies = (await fleet.call("root", ZONE, "ExportBundle", export)).replies
-    bundle = controller_pb2.ImportBundleRequest(data=b"".join(each.data for each in replies))
+    bundle = controller_pb2.ImportBundleRequest(data=b"".join(reply.data for reply in replies))
     await fleet.decide(ZONE, "left")
     assert not (await fleet.call("root", "region", "ImportBundle", bundle)).refusal
     await fleet.wait(2)
@@ -226,7 +226,7 @@ async def test_pages_are_bound_to_their_outage_and_limits_are_reported(
         while token := pages[-1].next_page_token:
             pages.append(await fleet.report(ZONE, page_size=1, page_token=token))
     assert len(pages) == 6
-    assert [each for page in pages for each in page.decisions] == list(whole.decisions)
+    assert [decision for page in pages for decision in page.decisions] == list(whole.decisions)
 
     monkeypatch.setattr(history, "MAX_COMMITS_READ", 2)
     listed = await fleet.as_root(ZONE, "ListOutages", name=NAME)
@@ -255,13 +255,13 @@ async def test_both_sides_list_upstream_tokens_and_rules(fleet: Fleet) -> None:
 
 
 async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fleet) -> None:
-    top, region = fleet.tree["global"], fleet.tree["region"]
+    root, region = fleet.tree["global"], fleet.tree["region"]
     async with fleet.outage():
         await region.stop()
         await fleet.decide("global", "late")
-        await top.stop()
+        await root.stop()
         await region.start()
-    await top.start()
+    await root.start()
     region.links.dial_now()
     await until(lambda: fleet.tree[ZONE].knows("global", "late"))
     await fleet.wait(5)

@@ -34,23 +34,23 @@ def is_told(place: Any, action: str, times: int) -> bool:
 
 async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
-        await top.start()
-        state = top.replica.state
+        root = tree.add("global")
+        await root.start()
+        state = root.replica.state
         assert state.authority.get_path("global") == ("global",)
-        spec = top.body("global", "domains/global", DOMAIN_SPEC)
+        spec = root.body("global", "domains/global", DOMAIN_SPEC)
         assert spec.conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
         control = {s: h.received for s, h in state.streams.items() if s.lane is Lane.CONTROL}
 
-        await top.stop()
-        await top.start()
-        await top.create_policy("global", "p")
-        state = top.replica.state
+        await root.stop()
+        await root.start()
+        await root.create_policy("global", "p")
+        state = root.replica.state
         again = {s: h.received for s, h in state.streams.items() if s.lane is Lane.CONTROL}
         [written] = [s for s in again if s.domain == "global"]
         # A new policy is four facts: existence, spec, revision and history.
         assert again == {**control, written: control[written] + 4}
-        assert not records(top, "superseded.write")
+        assert not records(root, "superseded.write")
 
 
 @pytest.mark.parametrize("mode", ["off", "enforce"])
@@ -67,8 +67,8 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
             await until(authorities, "the CA")
             told_often = partial(is_told, place, "access.not_enforced", expected)
             await until(told_often, "word of each leadership")
-            told, stated = records(place, "access.not_enforced"), authorities()
-        assert len(told) == expected
+            warnings, stated = records(place, "access.not_enforced"), authorities()
+        assert len(warnings) == expected
         [ca] = stated
         assert (ca.resource, ca.principal, ca.source) == (
             "domains/global",
@@ -77,7 +77,7 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
         )
         known = federation.certificates.authority_file("global").read_bytes()
         assert ca.details["fingerprints"] == fingerprint(parse_pem(known)[0])
-        for record in told:
+        for record in warnings:
             assert (record.principal, record.resource) == ("controller:global-control", "domains/global")
             assert record.source == "configuration"
             assert record.outcome == audit_pb2.AUDIT_OUTCOME_OBSERVED

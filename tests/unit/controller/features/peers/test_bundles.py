@@ -86,8 +86,8 @@ def brought(stub: Any, data: bytes) -> Any:
 def count_received(zone: Controller) -> int:
     """Events of the root that the zone's log holds."""
     return sum(
-        held.received
-        for stream, held in zone.state.streams.items()
+        stream_state.received
+        for stream, stream_state in zone.state.streams.items()
         if stream.domain == ROOT and stream.lane is not Lane.AUDIT
     )
 

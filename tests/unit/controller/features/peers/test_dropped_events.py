@@ -33,35 +33,37 @@ STREAM = StreamId(ZONE, Origin("zone", "1"), Lane.CONTROL)
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:
     sources = SourceEvaluator(at.state, lambda *_: [], AttentionLimits(), at.domain, count_nodes=lambda _: 0)
     sources.start_slice(time.time_ns() // 1_000_000 + later_ms)
-    return [each for source in sources.iter_resource_sources() for each in sources.evaluate(source)[1].conditions]
+    return [
+        condition for source in sources.iter_resource_sources() for condition in sources.evaluate(source)[1].conditions
+    ]
 
 
 async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> None:
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root()
-        zone = await federation.start_below(top, "zone", ZONE)
+        root = await federation.start_root()
+        zone = await federation.start_below(root, "zone", ZONE)
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
-        await top.receive_from(zone)
+        await root.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
-            await top.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
-        await top.stop()
-        await top.start(top.state.validity.invalidations_to_preload())
+            await root.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
+        await root.stop()
+        await root.start(root.state.validity.invalidations_to_preload())
 
-        [audit] = await until(lambda: top.audited("events.dropped"), "the audit entry")
+        [audit] = await until(lambda: root.audited("events.dropped"), "the audit entry")
         named = "policy of policies/between, by user:alice at zone"
         assert audit.details["count"] == "1"
         assert audit.details["event.01"].startswith(named)
-        [item] = items(top)
+        [item] = items(root)
         assert (item.kind, item.domain) == (EVENTS_DROPPED, ZONE)
         assert named in item.message
-        assert not items(top, DROPPED_EVENTS_ITEM_TTL_MS + 60_000)
+        assert not items(root, DROPPED_EVENTS_ITEM_TTL_MS + 60_000)
 
-        await top.stop()
-        await top.start(top.state.validity.invalidations_to_preload())
-        await top.receive_from(zone)
-        await until(lambda: top.audited("events.recovered"), "the correction")
-        assert not items(top)
-        assert top.audited("events.dropped") == [audit]
+        await root.stop()
+        await root.start(root.state.validity.invalidations_to_preload())
+        await root.receive_from(zone)
+        await until(lambda: root.audited("events.recovered"), "the correction")
+        assert not items(root)
+        assert root.audited("events.dropped") == [audit]
 
 
 def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -73,10 +73,10 @@ async def test_only_declared_types_have_a_value(root: Controller) -> None:
 
 
 async def test_placement_does_not_reveal_a_hidden_domain(tmp_path: Path) -> None:
-    async with serve_sibling_domains(tmp_path) as top:
-        await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
+    async with serve_sibling_domains(tmp_path) as root:
+        await root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
         request = controller_pb2.ListLogEventsRequest(resource="nodes/own")
-        events = (await top.stub.ListLogEvents(request, **ALICE)).events
+        events = (await root.stub.ListLogEvents(request, **ALICE)).events
 
     assert [event.redacted for event in events if event.type == "placement"] == [True, False]
     assert THEIRS not in str(events)

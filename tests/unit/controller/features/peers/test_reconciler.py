@@ -34,12 +34,12 @@ async def zone(federation: UnlinkedFederation, top: Controller) -> Controller:
     return await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
 
-async def take_over(top: Controller) -> None:
+async def take_over(root: Controller) -> None:
     """Forces the zone's authority up, without the zone hearing of it."""
     request = domain_pb2.TransferAuthorityRequest(
-        domain="edge-zone-a1", to_controller=top.name, force=True, reason="site lost"
+        domain="edge-zone-a1", to_controller=root.name, force=True, reason="site lost"
     )
-    await top.api.transfer_authority(request, as_caller())
+    await root.api.transfer_authority(request, as_caller())
 
 
 async def write_policy(at: Controller, version: str, later_ms: int = 0) -> None:

@@ -24,8 +24,8 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
         yield federation
 
 
-def extend_chain(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
-    roots = top.state.keys.roots
+def extend_chain(root: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
+    roots = root.state.keys.roots
     return [*roots.successions, sign_succession(roots.successions, roots.genesis_hash, old, new)]
 
 
@@ -51,77 +51,77 @@ async def expect_chain_rejected(at: Controller, chain: Chain) -> FederationError
 
 
 async def test_chain_is_published_once_and_audited(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
+    root = await federation.start_root()
     new = Ed25519Signer.generate()
-    chain = extend_chain(top, federation.root, new)
-    assert (await state(top, chain)).published_count == 1
-    assert (await state(top, chain)).published_count == 0
-    found = await get_root_chain(top)
+    chain = extend_chain(root, federation.root, new)
+    assert (await state(root, chain)).published_count == 1
+    assert (await state(root, chain)).published_count == 0
+    found = await get_root_chain(root)
     assert list(found.chain.successions) == chain
     assert found.configured_public_key == federation.root.public_key
     assert found.current_public_key == new.public_key
     assert found.genesis_hash == chain[0].genesis_hash
-    assert len(top.audited("souverix.v1.SigningKeyService/PublishRootChain")) == 1
+    assert len(root.audited("souverix.v1.SigningKeyService/PublishRootChain")) == 1
 
 
 async def test_longer_chain_publishes_only_its_new_successions(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
+    root = await federation.start_root()
     second, third, fourth = (Ed25519Signer.generate() for _ in range(3))
-    chain = [*await federation.rotate_root(top, second)]
+    chain = [*await federation.rotate_root(root, second)]
     named = chain[0].genesis_hash
     chain.append(sign_succession(chain, named, second, third))
     chain.append(sign_succession(chain, named, third, fourth))
-    assert (await state(top, chain)).published_count == 2
-    assert (await state(top, chain[:1])).published_count == 0
-    assert (await get_root_chain(top)).current_public_key == fourth.public_key
+    assert (await state(root, chain)).published_count == 2
+    assert (await state(root, chain[:1])).published_count == 0
+    assert (await get_root_chain(root)).current_public_key == fourth.public_key
 
 
 async def test_validate_only_writes_nothing(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
-    chain = extend_chain(top, federation.root, Ed25519Signer.generate())
-    before = top.state.next_offset
-    assert (await state(top, chain, validate_only=True)).published_count == 1
-    assert top.state.next_offset == before
-    assert not (await get_root_chain(top)).chain.successions
+    root = await federation.start_root()
+    chain = extend_chain(root, federation.root, Ed25519Signer.generate())
+    before = root.state.next_offset
+    assert (await state(root, chain, validate_only=True)).published_count == 1
+    assert root.state.next_offset == before
+    assert not (await get_root_chain(root)).chain.successions
 
 
 async def test_retried_request_is_recognized(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
-    chain = extend_chain(top, federation.root, Ed25519Signer.generate())
-    await state(top, chain, request_id="r1")
-    assert (await state(top, chain, request_id="r1")).receipt.repeated_request
+    root = await federation.start_root()
+    chain = extend_chain(root, federation.root, Ed25519Signer.generate())
+    await state(root, chain, request_id="r1")
+    assert (await state(root, chain, request_id="r1")).receipt.repeated_request
 
 
 async def test_invalid_or_forked_chain_is_rejected(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
+    root = await federation.start_root()
     thief, new = Ed25519Signer.generate(), Ed25519Signer.generate()
-    good = extend_chain(top, federation.root, new)
-    assert isinstance(await expect_chain_rejected(top, []), InvalidWrite)
+    good = extend_chain(root, federation.root, new)
+    assert isinstance(await expect_chain_rejected(root, []), InvalidWrite)
     unsigned = signing_key_pb2.RootSuccession()
     unsigned.CopyFrom(good[0])
     unsigned.endorsement = good[0].acceptance
-    error = await expect_chain_rejected(top, [unsigned])
+    error = await expect_chain_rejected(root, [unsigned])
     assert isinstance(error, InvalidWrite)
     assert error.metadata["why"] == "ROOT_SUCCESSION_SIGNATURE_INVALID"
-    assert isinstance(await expect_chain_rejected(top, extend_chain(top, thief, new)), InvalidWrite)
+    assert isinstance(await expect_chain_rejected(root, extend_chain(root, thief, new)), InvalidWrite)
     of_another = sign_succession([], bytes(32), federation.root, new)
-    assert isinstance(await expect_chain_rejected(top, [of_another]), InvalidWrite)
-    await state(top, good)
+    assert isinstance(await expect_chain_rejected(root, [of_another]), InvalidWrite)
+    await state(root, good)
     fork = sign_succession([], good[0].genesis_hash, federation.root, thief)
-    error = await expect_chain_rejected(top, [fork])
+    error = await expect_chain_rejected(root, [fork])
     assert isinstance(error, WrongState)
     assert "cannot be replaced" in str(error)
-    assert (await get_root_chain(top)).current_public_key == new.public_key
+    assert (await get_root_chain(root)).current_public_key == new.public_key
 
 
 async def test_child_cannot_publish_successions_but_receives_them(federation: UnlinkedFederation) -> None:
-    top = await federation.start_root()
-    zone = await federation.start_below(top, "zone-control", "zone")
+    root = await federation.start_root()
+    zone = await federation.start_below(root, "zone-control", "zone")
     new = Ed25519Signer.generate()
-    chain = extend_chain(top, federation.root, new)
+    chain = extend_chain(root, federation.root, new)
     assert isinstance(await expect_chain_rejected(zone, chain), DomainOutOfScope)
-    await state(top, chain)
-    await zone.receive_from(top)
+    await state(root, chain)
+    await zone.receive_from(root)
     found = await get_root_chain(zone)
     assert found.current_public_key == new.public_key
     assert found.configured_public_key == federation.root.public_key

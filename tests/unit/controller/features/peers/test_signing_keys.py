@@ -34,17 +34,17 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
 class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
-    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = top, region, zone
+    def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
+        self.top, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture
 async def tree(federation: UnlinkedFederation) -> Tree:
-    top = await federation.start_root()
-    region = await federation.start_below(top, "region-a-control", "region-a")
+    root = await federation.start_root()
+    region = await federation.start_below(root, "region-a-control", "region-a")
     zone = await federation.start_below(region, ZONE_CONTROL, ZONE)
-    await top.receive_from(region)
-    return Tree(top, region, zone)
+    await root.receive_from(region)
+    return Tree(root, region, zone)
 
 
 def revoke_request(**fields: object) -> signing_key_pb2.RevokeControllerRequest:

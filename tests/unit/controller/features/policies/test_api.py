@@ -277,9 +277,9 @@ async def test_policy_warnings_consider_the_nodes_that_it_applies_to(root: Contr
         """Waits until the advice is as expected, and returns its reason."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
-                told = await root.stub.ExplainPolicy(policy_pb2.ExplainPolicyRequest(name=NAME))
-                if told.advice == expected:
-                    return str(told.reasons[0])
+                reply = await root.stub.ExplainPolicy(policy_pb2.ExplainPolicyRequest(name=NAME))
+                if reply.advice == expected:
+                    return str(reply.reasons[0])
                 await asyncio.sleep(0.02)
 
     await advised(advice_pb2.ADVICE_WAIT)

@@ -148,7 +148,7 @@ async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: 
     items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
     reply = await NodeBatches(zone.here.host).batch_update_nodes(batch, READER)
-    assert [each.status.reason for each in reply.results] == ["ACCESS_DENIED", ""]
+    assert [result.status.reason for result in reply.results] == ["ACCESS_DENIED", ""]
     tags = [zone.value(Key(ZONE, node, NODE_SPEC)).tags for node in (NODE, "nodes/n2")]
     assert tags == [["pci"], ["mine"]]
 

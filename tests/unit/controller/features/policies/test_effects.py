@@ -41,11 +41,11 @@ NODES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_with_rbac(tmp_path) as served:
-        await create(served, "domains/region/policies/q", tags=["core"], components=app(configuration={"c": 1}))
+    async with serve_with_rbac(tmp_path) as controller:
+        await create(controller, "domains/region/policies/q", tags=["core"], components=app(configuration={"c": 1}))
         for node, fields in NODES.items():
-            await add_node(served, node, **fields)
-        yield served
+            await add_node(controller, node, **fields)
+        yield controller
 
 
 async def create(controller: Controller, name: str, **spec: Any) -> None:
@@ -59,30 +59,28 @@ async def preview(controller: Controller, name: str = NAME, by: Any = ALICE, **f
 
 
 async def assert_denied(controller: Controller, name: str, by: Any, **fields: Any) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await preview(controller, name, by, **fields)
-    assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    assert exc_info.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_preview_matches_the_changes_of_the_write(controller: Controller) -> None:
     def desired(node: str) -> Any:
         return effective_state(controller.replica.state, "zone", f"nodes/{node}").desired
 
-    chance, specs = random.Random(1), dict[str, Any]({NAME: {"components": app("1")}})
+    rng, specs = random.Random(1), dict[str, Any]({NAME: {"components": app("1")}})
     await create(controller, NAME, **specs[NAME])
     names = [NAME, "domains/zone/policies/q", "domains/region/policies/p"]
     for _ in range(40):
-        name = chance.choice(names)
+        name = rng.choice(names)
         spec: Any = {
-            "components": app(
-                chance.choice(["", "1", "3"]), {key: chance.randrange(2) for key in chance.sample("abc", 2)}
-            ),
-            "configuration_mode": chance.randrange(3),
-            "priority": chance.randrange(2),
-            "enforced": chance.random() < 0.25,
-            "tags": chance.choice([[], [], ["lab"]]),
+            "components": app(rng.choice(["", "1", "3"]), {key: rng.randrange(2) for key in rng.sample("abc", 2)}),
+            "configuration_mode": rng.randrange(3),
+            "priority": rng.randrange(2),
+            "enforced": rng.random() < 0.25,
+            "tags": rng.choice([[], [], ["lab"]]),
         }
-        if name in specs and chance.random() < 0.3:
+        if name in specs and rng.random() < 0.3:
             spec = None
         shown = await preview(controller, name, ADMIN, spec=spec)
         before = {node: desired(node) for node in NODES}
@@ -96,14 +94,14 @@ async def test_preview_matches_the_changes_of_the_write(controller: Controller) 
             await controller.stub.UpdatePolicy(update, **ADMIN)
         else:
             await create(controller, name, **specs.setdefault(name, spec))
-        changed = {(n, *each) for n in NODES for each in changes_between("", before[n], desired(n))}
+        changed = {(n, *change) for n in NODES for change in changes_between("", before[n], desired(n))}
         assert changed == {
-            (node, f".{each.field}", each.old_value, each.new_value)
-            for each in shown.effects
-            for node in each.nodes
-            if not each.overridden_by
+            (node, f".{effect.field}", effect.old_value, effect.new_value)
+            for effect in shown.effects
+            for node in effect.nodes
+            if not effect.overridden_by
         }
-        assert shown.changed_node_count == len({each[0] for each in changed})
+        assert shown.changed_node_count == len({change[0] for change in changed})
 
 
 async def test_preview_reports_declarations_that_override_the_policy(controller: Controller) -> None:
@@ -121,7 +119,7 @@ async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(co
     await create(controller, NAME, tags=["lab"])
     secret = policy_pb2.PolicySpec(tags=["lab"], components=app(configuration={"key": f"{PREFIX}abc"}))
     await write_unchecked(controller, Key("zone", "policies/p", POLICY), secret)
-    assert [each.old_value for each in (await preview(controller)).effects] == ['"(hidden)"']
+    assert [effect.old_value for effect in (await preview(controller)).effects] == ['"(hidden)"']
     await create(controller, "domains/zone/policies/q", components=app("1"))
     await assert_denied(controller, "domains/zone/policies/q", ALICE)
     await assert_denied(

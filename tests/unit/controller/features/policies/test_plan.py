@@ -28,11 +28,11 @@ DOWNGRADE = "app will be downgraded from 3.0 to 2.0"
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """A controller whose policy `p` declares version 1.0. Only version 2.0 has an artifact."""
-    async with serve_root(tmp_path) as served:
+    async with serve_root(tmp_path) as controller:
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="p", spec={"components": app("1.0")})
-        await served.stub.CreatePolicy(request)
-        await publish(served, "2.0")
-        yield served
+        await controller.stub.CreatePolicy(request)
+        await publish(controller, "2.0")
+        yield controller
 
 
 async def publish(controller: Controller, version: str, irreversible_reason: str = "") -> None:
@@ -80,7 +80,7 @@ async def test_waves_count_only_the_nodes_that_would_change(controller: Controll
     await add(controller, "ahead", "2.0")
     reply = await preview(controller, waves=[{"node_filter": "id = n1"}], max_unavailable=2, soak_time={"seconds": 10})
     assert (waves_in(reply), reply.blockers) == ([(1, 0), (3, 1)], [])
-    assert [(each.name, each.ready, each.deferred) for each in reply.plan.domains] == [(ROOT, 4, 1)]
+    assert [(domain.name, domain.ready, domain.deferred) for domain in reply.plan.domains] == [(ROOT, 4, 1)]
     assert reply.plan.estimated_duration.seconds == 3 * (600 + 10)
 
 

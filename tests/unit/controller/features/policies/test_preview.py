@@ -86,7 +86,7 @@ async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone:
         desired = node_pb2.DesiredState(components={"web": node_pb2.ComponentSpec(configuration=configuration)})
         actual = node_pb2.ActualState(components=[{"name": "web", "config_hash": "a", **web}])
         found = file_drifts(AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual)
-        return [each.impact for _, each in found]
+        return [change.impact for _, change in found]
 
     assert impacts({}, version="1") == impacts(FILES, files={"label_names": ["rack"]}) == []
     assert impacts(FILES) == impacts({}, version="2") == ["not_filled"]

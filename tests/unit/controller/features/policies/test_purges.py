@@ -25,10 +25,10 @@ OLD, NEW = f"domains/{ROOT}/policies/old", f"domains/{ROOT}/policies/new"
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        await add_nodes(served, "n1")
-        await report(served, "removed")
-        yield served
+    async with serve_root(tmp_path) as controller:
+        await add_nodes(controller, "n1")
+        await report(controller, "removed")
+        yield controller
 
 
 def web(updater: str) -> Any:
@@ -94,5 +94,5 @@ async def test_a_write_that_cannot_expose_a_purge_reads_no_other_policy(controll
     with mock.patch.object(ProposalSnapshot, "siblings", autospec=True, side_effect=ProposalSnapshot.siblings) as read:
         await create(controller, "new", "files")
         await call_rpc(controller, "UpdatePolicy", policy={"name": NEW, "spec": spec})
-    subjects = {each.args[1].subject for each in read.call_args_list}
+    subjects = {call.args[1].subject for call in read.call_args_list}
     assert subjects & {"policies/old", "policies/new"} == {"policies/new"}

@@ -64,7 +64,7 @@ def delete_artifact(controller: Controller, artifact: str) -> Any:
 async def test_a_deleted_policy_keeps_its_history_and_undo_restores_it(controller: Controller) -> None:
     await start_rollout(controller, strategy=None)
     await controller.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME), **ALICE)
-    assert [each.deleted for each in await revisions(controller)] == [True, False]
+    assert [revision.deleted for revision in await revisions(controller)] == [True, False]
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE, validate_only=True)
     restored = await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, ALICE)
     policy = await get_policy(controller)
@@ -97,7 +97,7 @@ async def test_a_repeated_pause_replaces_only_the_same_users_pause(controller: C
         await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE, by, reason=reason)
         await controller.clock.advance(seconds=1)
     stops = read_policy_history(controller.replica.state, "zone", "r1").revisions[0].marks.stops
-    assert {each.reason for each in stops} == {"other", "second"}
+    assert {stop.reason for stop in stops} == {"other", "second"}
 
 
 @pytest.mark.parametrize(("field", "value"), [("on_failure", "ignore"), ("soak_time", {"seconds": 10**11})])
@@ -139,7 +139,7 @@ async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(controll
         await edit_policy(controller, components=app(f"4.{minor}"))
     assert "nodes/n1 has version 2.0" in (await expect_rpc_error(delete_artifact(controller, "old")))[2]
     assert await find_rollback_payloads(state, "global") == {DIGEST: "nodes/n1"}
-    assert [each.release.digest for each in await find_required_content(state, "zone")] == [DIGEST]
+    assert [content.release.digest for content in await find_required_content(state, "zone")] == [DIGEST]
 
     await write_unchecked(controller, assignment, NODE_ASSIGNMENT.message())
     assert await find_rollback_payloads(state, "global") == {}

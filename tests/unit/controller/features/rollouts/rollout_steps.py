@@ -116,7 +116,7 @@ def get_assigned_spec(controller: Controller, node: str) -> node_pb2.DesiredStat
 
 def nodes_assigned_version(controller: Controller, version: str = "2.0") -> list[str]:
     """Returns the nodes that are assigned a version."""
-    nodes = sorted(each.removeprefix("nodes/") for each in controller.replica.state.iter_subjects(ROOT, "nodes"))
+    nodes = sorted(subject.removeprefix("nodes/") for subject in controller.replica.state.iter_subjects(ROOT, "nodes"))
     return [node for node in nodes if declared_app(get_assigned_spec(controller, node)).target_version == version]
 
 
@@ -126,7 +126,7 @@ def list_steps(controller: Controller, node: str) -> list[Step]:
 
 def step_state(controller: Controller, node: str) -> StepPhase | None:
     """Returns the state of a node's last step."""
-    return next((StepPhase(each.state) for each in reversed(list_steps(controller, node))), None)
+    return next((StepPhase(step.state) for step in reversed(list_steps(controller, node))), None)
 
 
 async def wait_for_rollout_state(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:

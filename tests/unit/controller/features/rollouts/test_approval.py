@@ -108,7 +108,7 @@ async def test_a_new_strategy_takes_effect_only_with_an_approval(controller: Con
     before = await get_rollout(controller)
     await approve(controller)
     after = await get_rollout(controller)
-    assert [(each.awaits_approval, each.budget) for each in (before, after)] == [(True, 10), (False, 1000)]
+    assert [(rollout.awaits_approval, rollout.budget) for rollout in (before, after)] == [(True, 10), (False, 1000)]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, chan
         await zone.here.receive_from(zone.top)
         history = read_policy_history(zone.here.state, ZONE, "r1")
         assert history.awaits_approval
-        assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
+        assert [revision.id for revision in history.revisions if revision.is_approved] == [reply.revision]
 
 
 async def test_an_approval_does_not_cover_a_release_from_a_later_retry(controller: Controller) -> None:
@@ -189,7 +189,7 @@ async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None
         await zone.here.api.restore_conflict_value(restoration, FLEET_ADMIN)
         history = read_policy_history(zone.here.state, ZONE, "r1")
         assert history.awaits_approval
-        assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
+        assert [revision.id for revision in history.revisions if revision.is_approved] == [reply.revision]
 
 
 async def test_inherited_requirement_blocks_edits_retries_and_undos(controller: Controller) -> None:
@@ -219,7 +219,7 @@ async def test_a_requirement_does_not_apply_to_inherited_policies(controller: Co
 async def test_a_waiting_revision_raises_an_attention_item(controller: Controller, strategy: Any) -> None:
     async def is_raised() -> bool:
         reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(), **ADMIN)
-        return any("required by domains/zone" in str(each) for each in reply.items)
+        return any("required by domains/zone" in str(item) for item in reply.items)
 
     await set_domain(controller, "zone", requires_approval=True)
     await start_rollout(controller, strategy=strategy)
@@ -247,7 +247,7 @@ async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(contr
 
 async def test_a_job_waits_for_the_approval_that_it_asks_for(controller: Controller) -> None:
     await start_job(controller, action={"restart": {}}, strategy=GATED)
-    assert waits(await wait_for_rollout(controller, lambda each: each.state, JOB))
+    assert waits(await wait_for_rollout(controller, lambda rollout: rollout.state, JOB))
     assert (await expect_rpc_error(approve(controller, ALICE, JOB)))[0] is DENIED
     assert not list(controller.replica.state.iter_subjects("zone", "commands"))
     await approve(controller, name=JOB)

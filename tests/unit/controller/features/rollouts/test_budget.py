@@ -45,8 +45,8 @@ def continue_empty(site: SimulatedController) -> None:
 
 def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None]) -> bool:
     """Runs a tree with bad links and restored logs. Returns whether too many nodes were ever in an update."""
-    chance = random.Random(seed)
-    budget = chance.randint(1, 12)
+    rng = random.Random(seed)
+    budget = rng.randint(1, 12)
     root = SimulatedController("global", None, budget)
     regions = [SimulatedController(f"region-{number}", root) for number in range(2)]
     zones = [SimulatedController(f"zone-{number}", regions[number % 2]) for number in range(5)]
@@ -55,12 +55,12 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
     copies: dict[str, tuple[Ledger, int]] = {}
     messages: list[Callable[[], None]] = []
     for _ in range(STEPS):
-        site, what = chance.choice(sites), chance.random()
+        site, what = rng.choice(sites), rng.random()
         if what < 0.5:
-            wanted = chance.randint(0, 4) if site in zones else 0
+            wanted = rng.randint(0, 4) if site in zones else 0
             settled = allocate_slots(site.ledger, site.used, wanted, site.needed)
             site.ledger, site.missing = settled.ledger, settled.needed
-            began = chance.randint(0, settled.available)
+            began = rng.randint(0, settled.available)
             site.used += began
             if site in zones:
                 updating[site.name] += began
@@ -73,12 +73,12 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
         elif what < 0.82 and site.name in copies:
             site.ledger, site.used = copies[site.name]
             after_restore(site)
-        for _ in range(chance.randint(0, 3)):
+        for _ in range(rng.randint(0, 3)):
             if messages:
-                message = chance.choice(messages)
-                if chance.random() < 0.5:  # Otherwise, it arrives once more.
+                message = rng.choice(messages)
+                if rng.random() < 0.5:  # Otherwise, it arrives once more.
                     messages.remove(message)
-                if chance.random() < 0.7:
+                if rng.random() < 0.7:
                     message()
         if sum(updating.values()) > budget:
             return True
@@ -102,9 +102,9 @@ def told_by(site: SimulatedController) -> list[Callable[[], None]]:
         above.ledger = replace(above.ledger, downstream={**above.ledger.downstream, holder: heard})
         above.needed[holder] = missing
 
-    told: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
+    deliveries: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
     above = site.above
-    return told if above is None else [*told, lambda: to_above(above)]
+    return deliveries if above is None else [*deliveries, lambda: to_above(above)]
 
 
 @seeds(40, thorough=RUNS)

@@ -39,8 +39,8 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 async def test_a_node_waits_until_it_matches_the_condition(controller: Controller) -> None:
@@ -61,11 +61,11 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Cont
     await wait_for_rollout_state(controller, RUNNING)
     await controller.clock.advance(seconds=10)
     assert (await get_rollout(controller)).waves[0].deferred == 1
-    told = await explain_rollout(controller)
-    assert told.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
+    explanation = await explain_rollout(controller)
+    assert explanation.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
     node = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     blocker = node.node.effective_desired_state.change_blocker
-    assert list(blocker.reasons) == [told.nodes[0].reason]
+    assert list(blocker.reasons) == [explanation.nodes[0].reason]
     await set_constraints(controller)
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
 
@@ -108,5 +108,5 @@ async def test_emergency_overrides_constraints_and_its_reason_is_audited(control
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
     records = [item.write.body() for item in controller.replica.state.audits]
-    noted = [(each.resource, each.message) for each in records if each.action == "constraints.overridden"]
+    noted = [(record.resource, record.message) for record in records if record.action == "constraints.overridden"]
     assert noted == [(NAME, "CVE-2026-1")]

@@ -110,7 +110,7 @@ async def test_earlier_override_does_not_bypass_a_later_freeze(controller: Contr
     [exception] = (await get_rollout(controller)).exceptions
     assert (list(kept.apply.components), kept.until_ms) == ([], exception.expire_time.ToMilliseconds())
     await add_node(controller, "n2")
-    await wait_for_rollout(controller, lambda each: each.waves[0].deferred == 1)
+    await wait_for_rollout(controller, lambda rollout: rollout.waves[0].deferred == 1)
     assert not assigned_version(controller, "n2")
 
 

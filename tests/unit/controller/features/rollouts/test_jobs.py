@@ -57,8 +57,8 @@ def deliver(proposal: Proposal, answer: command_pb2.Delivery) -> None:
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 async def answer(controller: Controller, count: int, result: str = "SUCCEEDED") -> None:

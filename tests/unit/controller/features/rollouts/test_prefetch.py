@@ -37,13 +37,13 @@ CLOSED = node_pb2.Constraints(maintenance_window="03:00-03:01")
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
+    async with serve_root(tmp_path) as controller:
         for version, digest in (("1.0", OLD), ("2.0", NEW)):
             kind = supply_chain_pb2.ARTIFACT_KIND_PACKAGE
             spec = artifact_pb2.ArtifactSpec(kind=kind, component="app", version=version, digest=digest)
             request = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"v{version[0]}", spec=spec)
-            await served.stub.CreateArtifact(request)
-        yield served
+            await controller.stub.CreateArtifact(request)
+        yield controller
 
 
 class Surroundings:

@@ -69,8 +69,8 @@ IN_FIRST_PERCENT = "canary-7"
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 async def start_stable(controller: Controller) -> None:
@@ -154,10 +154,10 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     await report_update_success(controller, "canary")
     await until(lambda: len(nodes_assigned_version(controller)) == 3)
     records = [item.write.body() for item in controller.replica.state.audits]
-    progress = [each for each in records if each.action == "rollout.progressed"]
-    assert [each.details["released_waves"] for each in progress] == ["1", "2"]
+    progress = [record for record in records if record.action == "rollout.progressed"]
+    assert [record.details["released_waves"] for record in progress] == ["1", "2"]
     assert progress[1].origin == audit_pb2.AUDIT_ORIGIN_ROLLOUT
-    assert [(each.old_value, each.new_value) for each in progress[1].changes] == [("1", "2")]
+    assert [(change.old_value, change.new_value) for change in progress[1].changes] == [("1", "2")]
 
 
 @pytest.mark.parametrize("has_filter", [False, True])
@@ -230,9 +230,9 @@ async def test_reconnecting_node_updates_directly_to_the_target(controller: Cont
     await edit_policy(controller)
     await report_update_success(controller, "n1")
     assert not (await wait_for_rollout_state(controller, TAIL)).complete
-    told = await explain_rollout(controller)
-    assert told.advice == advice_pb2.ADVICE_SAFE
-    assert [(node.node, node.state) for node in told.nodes] == [("late", "deferred")]
+    explanation = await explain_rollout(controller)
+    assert explanation.advice == advice_pb2.ADVICE_SAFE
+    assert [(node.node, node.state) for node in explanation.nodes] == [("late", "deferred")]
     await submit(controller, partial(write_link_state, node="late"))
     await report_update_success(controller, "late")
     await wait_for_rollout_state(controller, COMPLETED)
@@ -247,7 +247,7 @@ async def test_node_runs_the_steps_of_two_policies_sequentially(controller: Cont
     await controller.clock.advance(seconds=10)
     assert (await explain_rollout(controller, other)).nodes[0].reason == f"{NAME} is updating the node"
     await submit(controller, partial(write_report, node="n1", version="2.0"))
-    await until(lambda: [each.source for each in list_steps(controller, "n1")] == [NAME, other])
+    await until(lambda: [step.source for step in list_steps(controller, "n1")] == [NAME, other])
 
 
 async def test_steps_without_a_slot_come_first(controller: Controller) -> None:
@@ -271,8 +271,12 @@ async def test_a_failure_pauses_the_rollout_until_there_is_a_fix(controller: Con
     assert shown.reason.startswith(f"1 node failed, and the limit is 0 (n1 in {ROOT})")
     await controller.clock.advance(seconds=10)
     assert nodes_assigned_version(controller) == ["n1"]
-    told = await explain_rollout(controller)
-    assert (told.advice, told.nodes[0].node, told.nodes[0].state) == (advice_pb2.ADVICE_UNSAFE, "n1", "failed")
+    explanation = await explain_rollout(controller)
+    assert (explanation.advice, explanation.nodes[0].node, explanation.nodes[0].state) == (
+        advice_pb2.ADVICE_UNSAFE,
+        "n1",
+        "failed",
+    )
     await edit_policy(controller, app("2.1"))
     await report_update_success(controller, "n1", "n2", version="2.1")
     await wait_for_rollout_state(controller, COMPLETED)
@@ -346,7 +350,7 @@ async def test_a_stuck_node_is_still_reported_when_the_policy_stops_selecting_it
     )
     await controller.clock.advance(seconds=10)
     assert (await get_rollout(controller)).used == 1
-    assert [each.node for each in (await explain_rollout(controller)).nodes] == ["n1"]
+    assert [node.node for node in (await explain_rollout(controller)).nodes] == ["n1"]
 
 
 async def test_a_node_is_stuck_only_after_its_update_has_ended(controller: Controller) -> None:

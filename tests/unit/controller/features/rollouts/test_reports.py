@@ -44,23 +44,23 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_root(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 async def test_an_explanation_shows_the_slots_of_each_domain(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start_rollout(controller, max_unavailable=2)
     await until(lambda: len(nodes_assigned_version(controller)) == 2)
-    told = await explain_rollout(controller)
-    (domain,) = told.domains
+    explanation = await explain_rollout(controller)
+    (domain,) = explanation.domains
     assert (domain.domain, domain.parent, domain.granted) == (ROOT, "", 2)
 
 
 async def test_explanation_omits_a_deleted_domain(controller: Controller) -> None:
     async def domains() -> list[str]:
-        told = await explain_rollout(controller)
-        return [each.domain for each in told.domains]
+        explanation = await explain_rollout(controller)
+        return [domain.domain for domain in explanation.domains]
 
     await add_nodes(controller, "n1")
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
@@ -88,16 +88,16 @@ async def test_an_explanation_shows_problems_first_and_counts_the_rest(controlle
     await start_rollout(controller)
     await report_update_success(controller, "done")
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=2)
-    told = await controller.stub.ExplainRollout(request)
-    shown = [(each.node, each.domain, each.state) for each in told.nodes]
+    reply = await controller.stub.ExplainRollout(request)
+    shown = [(node.node, node.domain, node.state) for node in reply.nodes]
     assert shown == [("slow", ROOT, "updating"), ("a-away", ROOT, "deferred")]
-    assert told.node_count == 4
+    assert reply.node_count == 4
 
 
 async def is_held(controller: Controller) -> bool:
     await controller.clock.advance(seconds=10)
     reply = await controller.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())
-    return any(each.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED for each in reply.items)
+    return any(item.kind == attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED for item in reply.items)
 
 
 async def test_a_stalled_job_needs_attention_until_it_is_deleted(controller: Controller) -> None:
@@ -137,8 +137,8 @@ async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(co
 
 async def test_explanation_reports_why_ready_nodes_are_waiting(controller: Controller) -> None:
     async def reasons() -> list[str]:
-        told = await explain_rollout(controller)
-        return [each.reason for each in told.nodes if each.state == "ready"]
+        explanation = await explain_rollout(controller)
+        return [node.reason for node in explanation.nodes if node.state == "ready"]
 
     await add_nodes(controller, "c1", "c2", "n1")
     await start_rollout(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
@@ -160,7 +160,7 @@ async def test_drift_reports_why_a_node_is_waiting(controller: Controller) -> No
     await add_nodes(controller, "c3", is_live=False)
     await start_rollout(controller, waves=[{"node_filter": "id = c*"}], max_unavailable=1)
     await until(lambda: nodes_assigned_version(controller))
-    assert [await reason(each) for each in ("c2", "c3", "n1")] == ["SLOT", "CONNECTION", "WAVE"]
+    assert [await reason(name) for name in ("c2", "c3", "n1")] == ["SLOT", "CONNECTION", "WAVE"]
 
 
 async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(controller: Controller) -> None:

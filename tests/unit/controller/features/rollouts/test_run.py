@@ -110,7 +110,7 @@ def test_a_new_owner_pauses_only_an_unfinished_rollout(is_finished: bool) -> Non
 def test_only_a_new_failure_stops_a_rollout_even_if_the_count_is_unchanged() -> None:
     tree = Tree()
     history = (["n1"], ["n1"], ["n2"], ["n2", "n3"], ["n3"])
-    assert [bool(tree.lead(failed_summary(*each)).stop) for each in history] == [True, False, True, True, False]
+    assert [bool(tree.lead(failed_summary(*entry)).stop) for entry in history] == [True, False, True, True, False]
 
 
 def test_the_lowest_domain_that_sees_too_many_failures_stops_the_rollout() -> None:

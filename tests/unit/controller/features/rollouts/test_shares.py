@@ -31,13 +31,13 @@ WHOLE, SHARE = "domains/region/policies/r1", "domains/zone/policies/region.r1"
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_with_rbac(tmp_path) as served:
+    async with serve_with_rbac(tmp_path) as controller:
         for node, domain in (("n1", "zone"), ("n2", "zone"), ("foreign", "region")):
-            await add_node(served, node, domain)
-        await start_rollout(served, ADMIN, f"{WHOLE}-elsewhere", tags=["none"])
-        await start_rollout(served, ADMIN, WHOLE, strategy={"condition": "id != foreign-2"})
-        await wait_for_rollout(served, lambda each: sum(w.updating for w in each.waves) == 3, WHOLE)
-        yield served
+            await add_node(controller, node, domain)
+        await start_rollout(controller, ADMIN, f"{WHOLE}-elsewhere", tags=["none"])
+        await start_rollout(controller, ADMIN, WHOLE, strategy={"condition": "id != foreign-2"})
+        await wait_for_rollout(controller, lambda rollout: sum(w.updating for w in rollout.waves) == 3, WHOLE)
+        yield controller
 
 
 async def pages(call: Any, request: Any) -> list[Any]:
@@ -53,11 +53,11 @@ async def test_share_includes_only_the_domains_own_nodes(controller: Controller)
     await controller.stub.ControlRollout(
         rollout_pb2.ControlRolloutRequest(name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"), **ADMIN
     )
-    await wait_for_rollout(controller, lambda each: each.reason.startswith("foreign (paused by "), WHOLE)
+    await wait_for_rollout(controller, lambda rollout: rollout.reason.startswith("foreign (paused by "), WHOLE)
     share = (await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=SHARE), **ALICE)).rollout
     reports = await pages(controller.stub.ExplainRollout, rollout_pb2.ExplainRolloutRequest(name=SHARE))
     assert (count_wave_nodes(*share.waves), share.state) == (2, rollout_pb2.ROLLOUT_STATE_PAUSED)
-    assert [node.node for each in reports for node in each.nodes] == ["n1", "n2"]
+    assert [node.node for report in reports for node in report.nodes] == ["n1", "n2"]
     assert "foreign" not in f"{share} {reports}"
     whole = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=WHOLE), **ALICE)
     assert whole.rollout.name == SHARE
@@ -106,8 +106,8 @@ async def test_running_rollouts_are_listed_before_paused_and_finished_ones(contr
     for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
         await start_rollout(controller, name=name, components=app("3.0"))
         await control_rollout(controller, action, ALICE, name)
-        await wait_for_rollout(controller, lambda each: each.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
+        await wait_for_rollout(controller, lambda rollout: rollout.state > rollout_pb2.ROLLOUT_STATE_RUNNING, name)
     request = rollout_pb2.ListRolloutsRequest(domain="zone", include_shares=True, active_first=True)
     replies = await pages(controller.stub.ListRollouts, request)
-    assert [each.rollouts[0].name for each in replies] == [SHARE, paused, aborted]
-    assert {each.total_size for each in replies} == {3}
+    assert [reply.rollouts[0].name for reply in replies] == [SHARE, paused, aborted]
+    assert {reply.total_size for reply in replies} == {3}

@@ -76,7 +76,7 @@ class RotationTree:
 
     async def stragglers(self, domain: str) -> dict[str, int]:
         status = await asyncio.to_thread(self.operator.status, domain)
-        return {each.principal: each.state for each in status.stragglers.listed}
+        return {entry.principal: entry.state for entry in status.stragglers.listed}
 
     async def lists_only(self, domain: str, principal: str) -> bool:
         return list(await self.stragglers(domain)) == [principal]
@@ -135,9 +135,9 @@ async def run_rotation_tree(directory: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 async def expect_api_error(call: Callable[..., object], *arguments: Any, **fields: Any) -> ApiError:
     """Makes a blocking call that must be refused."""
-    with pytest.raises(ApiError) as caught:
+    with pytest.raises(ApiError) as exc_info:
         await asyncio.to_thread(call, *arguments, **fields)
-    return caught.value
+    return exc_info.value
 
 
 async def recover_credentials(tree: RotationTree, own: Credentials, agent_key: SigningKey | None) -> Credentials:

@@ -38,8 +38,8 @@ async def run(tree: RotationTree, *words: object, at: str = "") -> None:
     if at:
         options = ["--server", federation.server(at), "--tls", str(tree.operator.directory)]
         options += ["--server-name", federation.certificates.server_name(at)]
-    ran = await ctl(*map(str, words), *options)
-    assert ran.exit_code == ExitCode.OK, ran
+    result = await ctl(*map(str, words), *options)
+    assert result.exit_code == ExitCode.OK, result
 
 
 def key_in(directory: Path) -> bytes:

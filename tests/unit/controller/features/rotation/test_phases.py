@@ -39,7 +39,7 @@ class RootDomain:
     def do(self, action: RotationStep | str) -> None:
         trust, stolen_ms = self.trust, 1 if str(action).startswith("stolen") else None
         present = trust.roots or (self.roots[0].certificate,)
-        signer = next(each for each in self.roots[::-1] if each.certificate in present)
+        signer = next(authority for authority in self.roots[::-1] if authority.certificate in present)
         if isinstance(action, RotationStep):
             fact = phases.apply_step(trust, action, 2)
         elif action == "sign":
@@ -84,7 +84,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession()
     before = domain.trust.certificates
     for action in ("root", RotationStep.SWITCH, RotationStep.ROLL_BACK, RotationStep.FINISH):
         domain.do(action)
-    old, new = (each.certificate for each in domain.roots)
+    old, new = (root.certificate for root in domain.roots)
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
     assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])

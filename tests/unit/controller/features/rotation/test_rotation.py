@@ -58,7 +58,7 @@ async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 def keys_above(credentials: Credentials) -> list[bytes]:
-    return [compute_certificate_key_hash(each) for each in credentials.ca_chain]
+    return [compute_certificate_key_hash(certificate) for certificate in credentials.ca_chain]
 
 
 async def wait_until_rejected(person: Operator, at: str) -> None:
@@ -142,7 +142,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     for domain in (ROOT, REGION, ZONE):
         await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")  # type: ignore[misc]
     audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
-    assert any("node:earlier" in each.details["left_behind"] for each in audits)
+    assert any("node:earlier" in entry.details["left_behind"] for entry in audits)
 
     assert (await recover_credentials(tree, away, agent_key)).roots == only
     addresses, pinned = [tree.federation.enrollment_address(REGION)], early.root_fingerprint

@@ -75,7 +75,7 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Rotati
         await to_thread(tree.operator.start, ZONE, compromise_time=since)
         copied = create_proof(signer, fingerprint(real.leaf))
         by_own_key = create_proof(Ed25519Signer.generate(), fingerprint(leaf))
-        for call in (earlier, *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key))):
+        for call in (earlier, *(connect(metadata=tuple(metadata)) for metadata in ([], copied, by_own_key))):
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
             assert "sync links authenticated with its signing key" in await call.details()
 
@@ -106,7 +106,7 @@ async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_contr
     def by_a_taken_one(proposal: Proposal) -> None:
         proposal.write(*report_key(ZONE), report, principal="user:mallory")
         status = build_rotation_status(proposal, trust, lambda _: True)
-        named = {(each.domain, each.principal) for each in status.stragglers.listed}
+        named = {(entry.domain, entry.principal) for entry in status.stragglers.listed}
         assert named == {(ZONE, f"ca:{ZONE}"), (ZONE, f"controller:{CHILD}")}
         assert not status.request
 

@@ -49,14 +49,16 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
         yield tree
 
 
-async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
-    await place.stub.RequestSecretKey(secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL)
-    key: secret_pb2.SecretKey = await until(lambda: get_current_secret_key(place.state, domain), f"the key of {domain}")
+async def key_of(controller: Controller, domain: str) -> secret_pb2.SecretKey:
+    await controller.stub.RequestSecretKey(secret_pb2.RequestSecretKeyRequest(domain=domain), metadata=PRINCIPAL)
+    key: secret_pb2.SecretKey = await until(
+        lambda: get_current_secret_key(controller.state, domain), f"the key of {domain}"
+    )
     return key
 
 
-def has(place: Controller, key: secret_pb2.SecretKey) -> bool:
-    keys = DomainKeys(place.replica.keys.store, place.state, place.config.controller)
+def has(controller: Controller, key: secret_pb2.SecretKey) -> bool:
+    keys = DomainKeys(controller.replica.keys.store, controller.state, controller.config.controller)
     return keys.find_private_key(key.name) is not None
 
 
@@ -65,18 +67,20 @@ def secret_for(key: secret_pb2.SecretKey) -> str:
 
 
 def config_sent_to_node(
-    place: Controller, domain: str, text: str, field: str = "password"
+    controller: Controller, domain: str, text: str, field: str = "password"
 ) -> action_pb2.ResolvedConfig:
     apply = action_pb2.ResolvedConfig()
     apply.components["db"].document.update({field: text})
     link: Any = SimpleNamespace(domain=domain, encryption_key=NODE_KEY.public_key().public_bytes_raw())
-    SecretDelivery(place.replica.keys.store, place.replica.state, place.replica.config.controller).add_to(apply, link)
+    SecretDelivery(
+        controller.replica.keys.store, controller.replica.state, controller.replica.config.controller
+    ).add_to(apply, link)
     return apply
 
 
-def read_as_node(place: Controller, domain: str, text: str, field: str = "password") -> Any:
+def read_as_node(controller: Controller, domain: str, text: str, field: str = "password") -> Any:
     """Returns what a node of a domain reads, or why it does not."""
-    apply = config_sent_to_node(place, domain, text, field)
+    apply = config_sent_to_node(controller, domain, text, field)
     if apply.secrets:
         return decrypt_secrets(text, NODE_KEY, (field,), apply.secrets)
     return apply.withheld_secrets[compute_secret_id(text)]

@@ -48,7 +48,7 @@ def in_toto_statement(predicate_type: str, predicate: dict[str, Any], *subjects:
     return json.dumps(
         {
             "_type": "https://in-toto.io/Statement/v1",
-            "subject": [{"name": "s", "digest": {"sha256": each}} for each in subjects],
+            "subject": [{"name": "s", "digest": {"sha256": subject}} for subject in subjects],
             "predicateType": predicate_type,
             "predicate": predicate,
         }
@@ -128,7 +128,7 @@ class FactoryCa:
 
 def der_chain(*certificates: x509.Certificate) -> list[bytes]:
     """Returns a certificate chain in DER, as evidence contains it."""
-    return [each.public_bytes(Encoding.DER) for each in certificates]
+    return [certificate.public_bytes(Encoding.DER) for certificate in certificates]
 
 
 def _certificate(

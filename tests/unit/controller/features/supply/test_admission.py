@@ -273,7 +273,7 @@ async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> N
     shown = node.supply_chain.firmware
     assert (shown.version, shown.baseline_version) == ("2.1.3", "2.1.0")
     assert (shown.artifact, shown.provenance, shown.provenance_ref) == (NAME, "", "")
-    assert [each.subject for each in shown.signature_chain] == ["CN=line-1"]
+    assert [certificate.subject for certificate in shown.signature_chain] == ["CN=line-1"]
 
     believed.root_certificate_pem = FactoryCa("other-ca", now_ms=now_ms).pem
     await verify_controller(root, believed)

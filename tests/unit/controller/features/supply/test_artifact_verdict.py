@@ -333,7 +333,7 @@ def test_corrupt_certificate_invalidates_only_its_own_evidence(builder: CryptoSi
     found = verify_artifact(artifact, trust(trusted_signer(builder, PROVENANCE), entry), None, NOW_MS)
 
     assert (found.state, reasons(found)) == (VERIFIED, ["VALID", "CHAIN_BROKEN"])
-    assert [each.subject for each in describe_chain(signature.certificates)] == ["CN=line-1"]
+    assert [certificate.subject for certificate in describe_chain(signature.certificates)] == ["CN=line-1"]
 
 
 def test_envelope_can_include_signer_certificates() -> None:
@@ -398,7 +398,7 @@ def test_summary_is_ignored_after_a_trust_change_or_expiry() -> None:
 
 
 def test_summary_from_a_trusted_verifier_can_pass_or_fail_verification(builder: CryptoSigner) -> None:
-    def told(result: str, resource: str = "souverix:souverix-rempart@1.4.7") -> Any:
+    def artifact_with_summary(result: str, resource: str = "souverix:souverix-rempart@1.4.7") -> Any:
         predicate = {
             "verifier": {"id": "https://verifier.example"},
             "resourceUri": resource,
@@ -409,12 +409,12 @@ def test_summary_from_a_trusted_verifier_can_pass_or_fail_verification(builder: 
         return image_spec(signed_envelope(builder, payload))
 
     believed = trust(trusted_signer(builder, SUMMARY))
-    passed = verify_artifact(told("PASSED"), believed, None, NOW_MS)
+    passed = verify_artifact(artifact_with_summary("PASSED"), believed, None, NOW_MS)
     assert (passed.state, passed.slsa_build_level) == (VERIFIED, 3)
-    assert verify_artifact(told("FAILED"), believed, None, NOW_MS).state == FAILED
-    elsewhere = verify_artifact(told("PASSED", "pkg:oci/other"), believed, None, NOW_MS)
+    assert verify_artifact(artifact_with_summary("FAILED"), believed, None, NOW_MS).state == FAILED
+    elsewhere = verify_artifact(artifact_with_summary("PASSED", "pkg:oci/other"), believed, None, NOW_MS)
     assert (elsewhere.state, reasons(elsewhere)[0]) == (UNVERIFIABLE, "RESOURCE_MISMATCH")
-    unnamed = verify_artifact(told("PASSED"), trust(trusted_signer(builder, PROVENANCE)), None, NOW_MS)
+    unnamed = verify_artifact(artifact_with_summary("PASSED"), trust(trusted_signer(builder, PROVENANCE)), None, NOW_MS)
     assert reasons(unnamed)[0] == "USE_NOT_ALLOWED"
 
 

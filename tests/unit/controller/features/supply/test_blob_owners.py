@@ -47,28 +47,28 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
         yield place
 
 
-async def name_document(place: Controller, domain: str, node: str) -> None:
+async def name_document(controller: Controller, domain: str, node: str) -> None:
     blob = observation_pb2.BlobRef(name="sbom", digest=DIGEST, size_bytes=len(DOCUMENT))
     inventory = observation_pb2.Inventory(blobs=[blob])
-    await write_record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
+    await write_record(controller, Key(domain, f"nodes/{node}", INVENTORY), inventory)
 
 
-async def download(place: Controller, caller: Any, digest: str = DIGEST) -> bytes:
-    call = place.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest), **caller)
+async def download(controller: Controller, caller: Any, digest: str = DIGEST) -> bytes:
+    call = controller.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest), **caller)
     return b"".join([piece.data async for piece in call])
 
 
-async def upload(place: Controller, caller: Any, domain: str, document: bytes = DOCUMENT) -> Any:
+async def upload(controller: Controller, caller: Any, domain: str, document: bytes = DOCUMENT) -> Any:
     request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
-    return (await place.stub.UploadSbom(iter([request]), **caller)).sbom
+    return (await controller.stub.UploadSbom(iter([request]), **caller)).sbom
 
 
-async def exposure_once_read(place: Controller, domain: str, field: str) -> None:
+async def exposure_once_read(controller: Controller, domain: str, field: str) -> None:
     """Waits until the one node of a domain is counted in this field."""
     request = artifact_pb2.FindAffectedNodesRequest(purl="pkg:deb/debian/c1", domain=domain)
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            counts = (await place.stub.FindAffectedNodes(request, **ADMIN)).counts
+            counts = (await controller.stub.FindAffectedNodes(request, **ADMIN)).counts
             if not counts.unknown_no_sbom and getattr(counts, field):
                 return
             assert field == "affected" or not counts.affected
@@ -129,26 +129,26 @@ async def test_operator_cannot_upload_for_other_domains(top: Controller, domain:
 
 async def test_operator_cannot_upload_to_an_upstream_controller(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add(OURS, "global")
+        root, zone = tree.add("global"), tree.add(OURS, "global")
         await start_with_rbac(tree)
         await until(zone.session_up, "the session")
-        await bind_alice(top)
-        code, _, _ = await expect_rpc_error(upload(top, ALICE, OURS))
+        await bind_alice(root)
+        code, _, _ = await expect_rpc_error(upload(root, ALICE, OURS))
         assert code is grpc.StatusCode.PERMISSION_DENIED
         await upload(zone, ALICE, OURS)
 
 
 async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add(OURS, "global")
         tree.add(THEIRS, "global")
-        await top.start()
-        known = top.replica.state.authority.records
+        await root.start()
+        known = root.replica.state.authority.records
         await until(lambda: OURS in known and THEIRS in known, "the domains")
-        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
+        await root.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         for domain, gets in ((OURS, False), (THEIRS, True)):
-            child = ScriptedChild(top, f"{domain}-control", domain)
+            child = ScriptedChild(root, f"{domain}-control", domain)
             await child.begin()
             for claimed in (THEIRS, OURS, "global", ""):
                 await child.send(want_chunks={"domain": claimed, "digests": [DIGEST]})
@@ -159,13 +159,13 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
 
 async def test_referencing_another_domains_chunk_grants_no_ownership_at_any_level(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+        root, region = tree.add("global"), tree.add("region", "global")
         ours, theirs = tree.add(OURS, "region"), tree.add(THEIRS, "region")
         await tree.start()
         for zone, is_stored in ((theirs, True), (ours, False)):
             stream = await write_inventory(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
             await until(partial(acknowledged_sequence, region, stream), "the acknowledgement at the top")
-        for place in (region, top):
+        for place in (region, root):
             blobs = place.host.blobs
             assert await blobs.get_owned(ContentClaim(THEIRS, DIGEST)) == DOCUMENT
             with pytest.raises(ChunkMissing):

@@ -65,9 +65,9 @@ def reasons(judgement: Verification) -> list[str]:
 
 def about(*digests: dict[str, str]) -> bytes:
     """A builder's provenance about subjects that are named by these digests."""
-    told = json.loads(slsa_provenance())
-    told["subject"] = [{"name": "s", "digest": digest} for digest in digests]
-    return json.dumps(told).encode()
+    provenance = json.loads(slsa_provenance())
+    provenance["subject"] = [{"name": "s", "digest": digest} for digest in digests]
+    return json.dumps(provenance).encode()
 
 
 # What it is about.
@@ -149,7 +149,7 @@ def test_model_signature_covers_each_model_file(builder: CryptoSigner, weights: 
         {"name": "config.json", "algorithm": "sha256", "digest": OTHER},
         {"name": "weights.bin", "algorithm": "sha256", "digest": weights},
     ]
-    whole = hashlib.sha256(b"".join(bytes.fromhex(each["digest"]) for each in files)).hexdigest()
+    whole = hashlib.sha256(b"".join(bytes.fromhex(file["digest"]) for file in files)).hexdigest()
     signed = signed_envelope(builder, in_toto_statement(MODEL, {"resources": files}, whole))
     believed = trust_in(trusted_signer(builder, PAYLOAD_USE))
     found = verify_artifact(image_spec(sigstore_bundle(signed)), believed, None, NOW_MS)

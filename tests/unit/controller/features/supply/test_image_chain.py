@@ -31,7 +31,8 @@ BUILDER = CryptoSigner.generate_ed25519()
 SIGNER = trusted_signer(BUILDER, artifact_pb2.SIGNER_USE_PAYLOAD)
 BLOBS = Blobs()
 SIGNED, OTHER = (
-    BLOBS.index(*(BLOBS.manifest(each, layer) for each in ("amd64", "arm64"))) for layer in (b"signed", b"other")
+    BLOBS.index(*(BLOBS.manifest(architecture, layer) for architecture in ("amd64", "arm64")))
+    for layer in (b"signed", b"other")
 )
 
 
@@ -43,7 +44,7 @@ def content(digest: str, architecture: str) -> release_pb2.PlatformContent:
         platform={"architecture": architecture},
         digest=image.manifest.digest,
         image_id=image.id,
-        payloads=[{"digest": each, "size_bytes": len(BLOBS[each])} for each in digests],
+        payloads=[{"digest": digest, "size_bytes": len(BLOBS[digest])} for digest in digests],
     )
 
 
@@ -58,10 +59,10 @@ def signed_image(*contents: release_pb2.PlatformContent) -> artifact_pb2.Artifac
     )
 
 
-async def upload(place: Controller, **call: Any) -> None:
+async def upload(controller: Controller, **call: Any) -> None:
     for digest, data in BLOBS.items():
         request = payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(data), data=data)
-        await place.stub.UploadPayload(iter([request]), **call)
+        await controller.stub.UploadPayload(iter([request]), **call)
 
 
 async def test_wrong_manifest_image_id_platform_or_layer_fails_verification(root: Controller) -> None:
@@ -107,10 +108,10 @@ async def test_platform_listed_only_in_a_second_artifact_uses_that_artifacts_ver
 
 async def test_zone_reads_documents_uploaded_upstream(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await until(lambda: len(top.state.authority.records) == 2, "the domains")
-        await upload(top, **ADMIN)
+        await until(lambda: len(root.state.authority.records) == 2, "the domains")
+        await upload(root, **ADMIN)
         policy = artifact_pb2.UpdateSupplyPolicyRequest(
             policy={"name": "domains/zone/supply-policy", "spec": {"signers": [SIGNER]}},
             update_mask={"paths": ["spec"]},
@@ -119,5 +120,5 @@ async def test_zone_reads_documents_uploaded_upstream(tmp_path: Path) -> None:
         request = artifact_pb2.CreateArtifactRequest(
             domain="zone", artifact_id="web", spec=signed_image(content(SIGNED, "amd64"))
         )
-        reply = await top.stub.CreateArtifact(request, **ADMIN)
+        reply = await root.stub.CreateArtifact(request, **ADMIN)
         assert reply.artifact.verdict.state == VERIFIED

@@ -96,16 +96,16 @@ async def test_each_component_is_evaluated_by_its_measured_digest(root: Controll
         await report(root, *(intact(c, **changes if c == changed else {}) for c in ("app", "modem")))
 
         node = await twin(root)
-        (shown,) = (each for each in node.supply_chain.components if each.name == changed)
+        (shown,) = (component for component in node.supply_chain.components if component.name == changed)
         assert (shown.verdict, shown.signer) == (verdict, "factory" * (verdict == VERIFIED))
         assert changes.get("damage", "") in shown.reason
         assert bool(node.supply_chain.software.signature) == (changed != "app" or not changes)
         drifts: list[Any] = [*node.drift.version_drifts, *node.drift.component_drifts]
-        assert ([each.impact for each in drifts], [*node.drift.unknown_fields]) == (impacts, unknown)
+        assert ([drift.impact for drift in drifts], [*node.drift.unknown_fields]) == (impacts, unknown)
         assert await listed_drift(root) == node.drift.state
         reply = await root.stub.ListUnverifiedNodes(artifact_pb2.ListUnverifiedNodesRequest())
         counts = reply.verified_count, reply.unverified_count, reply.unknown_count
-        assert counts == tuple(int(verdict == each) for each in (VERIFIED, UNVERIFIED, UNKNOWN))
+        assert counts == tuple(int(verdict == candidate) for candidate in (VERIFIED, UNVERIFIED, UNKNOWN))
         assert [(n.component, n.verdict) for n in reply.nodes] == [(changed, verdict)] * bool(changes)
 
 

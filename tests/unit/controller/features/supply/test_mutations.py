@@ -35,20 +35,20 @@ PIECES = (b"{", b"[", b'"', b"\\", b"\x00", b"\xff", b"null", b"1e999", b"-", b"
 VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 
 
-def mutate(data: bytes, chance: random.Random) -> bytes:
+def mutate(data: bytes, rng: random.Random) -> bytes:
     """The bytes with one to three faults."""
     changed = bytearray(data)
-    for _ in range(chance.randint(1, 3)):
-        at = chance.randrange(len(changed) + 1) if changed else 0
-        match chance.randrange(5):
+    for _ in range(rng.randint(1, 3)):
+        at = rng.randrange(len(changed) + 1) if changed else 0
+        match rng.randrange(5):
             case 0 if changed:
-                changed[at % len(changed)] ^= 1 << chance.randrange(8)
+                changed[at % len(changed)] ^= 1 << rng.randrange(8)
             case 1:
-                del changed[at : at + chance.randint(1, 20)]
+                del changed[at : at + rng.randint(1, 20)]
             case 2:
-                changed[at:at] = chance.choice(PIECES) * chance.choice((1, 2, 500))
+                changed[at:at] = rng.choice(PIECES) * rng.choice((1, 2, 500))
             case 3:
-                changed[at:at] = changed[: chance.randint(0, 50)]
+                changed[at:at] = changed[: rng.randint(0, 50)]
             case _:
                 del changed[at:]
     return bytes(changed)
@@ -56,23 +56,23 @@ def mutate(data: bytes, chance: random.Random) -> bytes:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_mutated_sboms_are_parsed_or_rejected(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     components = [
         {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"} for n in range(5)
     ]
     good = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}).encode()
-    refused = 0
+    rejection = 0
     for _ in range(ROUNDS):
         try:
-            read_sbom(mutate(good, chance))
+            read_sbom(mutate(good, rng))
         except BadDocument:
-            refused += 1
-    assert refused > ROUNDS // 2
+            rejection += 1
+    assert rejection > ROUNDS // 2
 
 
 @pytest.mark.parametrize("is_bundle", [False, True])
 def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
-    chance = random.Random(3)
+    rng = random.Random(3)
     signer = CryptoSigner.generate_ed25519()
     believed = (read_signer(trusted_signer(signer, artifact_pb2.SIGNER_USE_PROVENANCE)),)
     trust = SupplyTrust("zone", believed, BASE_REQUIREMENTS, 0, "sha256:t")
@@ -83,7 +83,7 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
     meaning = read_envelope(good.document)
     assert verify_artifact(image_spec(good), trust, None, NOW_MS).state == VERIFIED
     for _ in range(ROUNDS):
-        document = mutate(good.document, chance)
+        document = mutate(good.document, rng)
         found = verify_artifact(image_spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS)
         if found.state == VERIFIED:
             same = read_envelope(document)
@@ -91,7 +91,7 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
 
 
 def test_mutated_certificates_and_signatures_are_never_verified() -> None:
-    chance = random.Random(4)
+    rng = random.Random(4)
     factory = FactoryCa()
     key = ec.generate_private_key(ec.SECP256R1())
     chain = der_chain(factory.issue("line", key.public_key()))
@@ -103,8 +103,8 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
     for number in range(ROUNDS):
         of_chain = number % 2 == 0
         evidence = artifact_pb2.PayloadSignature(
-            signature=signature if of_chain else mutate(signature, chance),
-            certificates=[mutate(chain[0], chance)] if of_chain else chain,
+            signature=signature if of_chain else mutate(signature, rng),
+            certificates=[mutate(chain[0], rng)] if of_chain else chain,
         )
         found = verify_artifact(image_spec(payload_signature=evidence), trust, None, NOW_MS)
         unchanged = evidence.signature == signature and list(evidence.certificates) == chain

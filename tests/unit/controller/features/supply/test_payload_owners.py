@@ -39,21 +39,21 @@ async def top(tmp_path: Path) -> AsyncIterator[Controller]:
         yield place
 
 
-async def upload(place: Controller, domain: str = "") -> None:
+async def upload(controller: Controller, domain: str = "") -> None:
     request = payload_pb2.UploadPayloadRequest(digest=DIGEST, size_bytes=len(CONTENT), data=CONTENT, domain=domain)
-    await place.stub.UploadPayload(iter([request]), **ADMIN)
+    await controller.stub.UploadPayload(iter([request]), **ADMIN)
 
 
-async def declare(place: Controller, caller: Any, domain: str) -> Any:
+async def declare(controller: Controller, caller: Any, domain: str) -> Any:
     spec = artifact_pb2.ArtifactSpec(kind="ARTIFACT_KIND_FILES", component="c", version="1", digest=DIGEST)
     request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id="a", spec=spec)
-    return (await place.stub.CreateArtifact(request, **caller)).artifact
+    return (await controller.stub.CreateArtifact(request, **caller)).artifact
 
 
-async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
+async def gets(controller: Controller, domain: str, kind: str = "node") -> bool:
     """Tells whether a machine with a certificate of a domain gets the payload."""
-    host = place.host
-    methods = PayloadMethods(place.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
+    host = controller.host
+    methods = PayloadMethods(controller.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
     caller = Caller(f"{kind}:x", "", issued_by=domain)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     try:
@@ -93,63 +93,63 @@ async def test_upstream_artifact_grants_access_while_it_exists(top: Controller) 
 
 async def test_region_forwards_a_payload_only_to_its_owners(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+        root, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
             tree.add(domain, "region")
         await tree.start()
-        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
-        await upload(top, THEIRS)
+        await until(lambda: len(root.replica.state.authority.records) == 4, "the domains")
+        await upload(root, THEIRS)
         await declare(tree[OURS], ALICE, OURS)
         await until(lambda: region.replica.state.iter_subjects(OURS, "artifacts"), "the artifact")
         assert await gets(region, THEIRS, "controller")
         assert not await gets(region, OURS, "controller")
 
-        await top.stop()
+        await root.stop()
         assert await gets(region, THEIRS, "controller")
         with pytest.raises(PayloadUnavailable):
             await gets(region, OURS, "controller")
 
 
-async def export(place: Controller, domain: str) -> tuple[bytes, dict[str, int]]:
+async def export(controller: Controller, domain: str) -> tuple[bytes, dict[str, int]]:
     """Returns a bundle for a child, and the state of each payload that the child needs."""
     request = controller_pb2.ExportBundleRequest(audience=f"{domain}-control", full=True)
-    replies = [reply async for reply in place.stub.ExportBundle(request, **ADMIN)]
+    replies = [reply async for reply in controller.stub.ExportBundle(request, **ADMIN)]
     states = {payload.digest: payload.state for payload in replies[-1].summary.payloads}
     return b"".join(reply.data for reply in replies), states
 
 
-async def desire(place: Controller, caller: Any, domain: str) -> None:
+async def desire(controller: Controller, caller: Any, domain: str) -> None:
     request = node_pb2.CreateNodeRequest(domain=domain, desired_state={"components": {"c": {"target_version": "1"}}})
-    await place.stub.CreateNode(request, **caller)
+    await controller.stub.CreateNode(request, **caller)
 
 
 async def test_bundle_omits_payloads_that_its_recipient_only_references(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         for domain in (OURS, THEIRS):
-            tree.add(domain, "global", master=top.name)
+            tree.add(domain, "global", master=root.name)
         await start_with_rbac(tree)
-        await bind_alice(top)
-        await upload(top, THEIRS)
+        await bind_alice(root)
+        await upload(root, THEIRS)
         for domain, caller in ((OURS, ALICE), (THEIRS, ADMIN)):
-            await declare(top, caller, domain)
-            await desire(top, caller, domain)
-        assert (await export(top, OURS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_ABSENT}
-        assert (await export(top, THEIRS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_PRESENT}
+            await declare(root, caller, domain)
+            await desire(root, caller, domain)
+        assert (await export(root, OURS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_ABSENT}
+        assert (await export(root, THEIRS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_PRESENT}
 
 
 async def test_bundle_includes_payload_owners(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+        root, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
-            tree.add(domain, "region", master=top.name)
+            tree.add(domain, "region", master=root.name)
         await tree.start()
-        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
-        await upload(top, THEIRS)
-        await declare(top, ADMIN, THEIRS)
-        await desire(top, ADMIN, THEIRS)
-        bundle, _ = await export(top, "region")
-        await top.stop()
+        await until(lambda: len(root.replica.state.authority.records) == 4, "the domains")
+        await upload(root, THEIRS)
+        await declare(root, ADMIN, THEIRS)
+        await desire(root, ADMIN, THEIRS)
+        bundle, _ = await export(root, "region")
+        await root.stop()
         brought = iter([controller_pb2.ImportBundleRequest(data=bundle)])
         await result_of(region.stub.ImportBundle(brought, **ADMIN))
         assert await gets(region, THEIRS, "controller")

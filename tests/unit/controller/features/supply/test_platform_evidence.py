@@ -54,7 +54,7 @@ def verify_test_release(*statements: bytes, image_id: str = "sha256:i") -> Verif
         for name, digest in (("amd64", AMD64), ("arm64", ARM64))
     ]
     platforms[1]["sbom"] = reference(cyclonedx_sbom(2))
-    envelopes = (signed_envelope(BUILDER, each) for each in statements)
+    envelopes = (signed_envelope(BUILDER, statement) for statement in statements)
     release = image_spec(*envelopes, platforms=platforms, sbom=reference(cyclonedx_sbom(1)))
     return verify_artifact(
         release, TRUST, {sha256_digest(cyclonedx_sbom(n)): cyclonedx_sbom(n) for n in (1, 2)}, NOW_MS
@@ -71,7 +71,7 @@ def test_a_requirement_is_met_once_it_is_proved_for_each_platform() -> None:
 
 
 def test_signed_manifests_do_not_sign_an_index_but_signed_files_sign_their_list() -> None:
-    signatures = [in_toto_statement(COSIGN_TYPE, {}, each) for each in (AMD64, ARM64)]
+    signatures = [in_toto_statement(COSIGN_TYPE, {}, digest) for digest in (AMD64, ARM64)]
     assert verify_test_release(*signatures).state == artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
     assert verify_test_release(*signatures, image_id="").state == artifact_pb2.VERIFICATION_STATE_VERIFIED
 
@@ -89,7 +89,7 @@ def test_spdx_statement_counts_as_a_signature_if_the_artifact_has_no_spdx_sbom()
 
 def test_envelope_blob_is_used_only_if_it_is_stored() -> None:
     document, other = (
-        signed_envelope(BUILDER, each).document for each in (slsa_provenance(), slsa_provenance(DIGEST, AMD64))
+        signed_envelope(BUILDER, document).document for document in (slsa_provenance(), slsa_provenance(DIGEST, AMD64))
     )
     blob = reference(document)
     release = image_spec(artifact_pb2.SignedEnvelope(blob=blob))

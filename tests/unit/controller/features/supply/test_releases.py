@@ -34,7 +34,7 @@ from tests.unit.controller.single_controllers import expect_rpc_error, serve_roo
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
-A, B, C = (sha256_digest(each) for each in (b"a", b"b", b"c"))
+A, B, C = (sha256_digest(content) for content in (b"a", b"b", b"c"))
 FOR_EVER = "releases are immutable"
 V2 = node_pb2.DesiredState(components=app("2.0"))
 
@@ -42,11 +42,13 @@ V2 = node_pb2.DesiredState(components=app("2.0"))
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zones "za" and "zb" have a node each, with their name, that runs the component "app"."""
-    async with serve_root(tmp_path) as served:
+    async with serve_root(tmp_path) as controller:
         for zone in ("za", "zb"):
-            await served.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"}))
-            await add_node(served, zone, zone)
-        yield served
+            await controller.stub.CreateDomain(
+                domain_pb2.CreateDomainRequest(domain_id=zone, spec={"parent": "global"})
+            )
+            await add_node(controller, zone, zone)
+        yield controller
 
 
 async def add_node(at: Controller, domain: str, node: str, model: str = "") -> None:
@@ -68,7 +70,7 @@ def files(*contents: tuple[str, str, str]) -> artifact_pb2.ArtifactSpec:
 
 
 def image(*architectures: str, image_id: str = C) -> artifact_pb2.ArtifactSpec:
-    spec, payloads = release(A), [{"digest": each, "size_bytes": 1} for each in (A, B, image_id)]
+    spec, payloads = release(A), [{"digest": digest, "size_bytes": 1} for digest in (A, B, image_id)]
     for architecture in architectures:
         spec.platforms.add(platform={"architecture": architecture}, digest=B, image_id=image_id, payloads=payloads)
     return spec
@@ -115,7 +117,7 @@ def resolve_app(at: Controller, node: str, domain: str = "") -> action_pb2.Resol
 
 async def held_back(at: Controller, node: str) -> str:
     twin = (await at.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))).node
-    return "; ".join(each.reason for each in twin.effective_desired_state.held_back)
+    return "; ".join(held_back.reason for held_back in twin.effective_desired_state.held_back)
 
 
 async def attention_for(at: Controller, *artifacts: str) -> None:
@@ -125,7 +127,7 @@ async def attention_for(at: Controller, *artifacts: str) -> None:
     async def is_shown() -> bool:
         request = attention_pb2.ListAttentionItemsRequest(kinds=[kind])
         items = (await at.stub.ListAttentionItems(request)).items
-        return tuple(f"{each.domain}/{each.resource}" for each in items) == artifacts
+        return tuple(f"{item.domain}/{item.resource}" for item in items) == artifacts
 
     await until(is_shown, f"items for {artifacts}")
 
@@ -158,7 +160,7 @@ async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismat
     assert (resolve_app(top, "za").payload_digest, resolve_app(top, "zb").payload_digest) == ("", B)
     assert "domains/za/artifacts/app" in await held_back(top, "za") == resolve_app(top, "za").release.rejection
     listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
-    assert [each.domain for each in listed if each.held_back] == ["za"]
+    assert [entry.domain for entry in listed if entry.held_back] == ["za"]
 
     await attention_for(top, "za/artifacts/app")
 
@@ -194,7 +196,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
             await root.write(key, body, unconfirmed=True)
         await zone.receive_from(root)
         await root.receive_from(zone)
-        assert all(B in resolve_app(each, "za").release.rejection for each in (root, zone))
+        assert all(B in resolve_app(controller, "za").release.rejection for controller in (root, zone))
 
         if other_id == "app":
             conflicts = zone.state.conflicts
@@ -207,7 +209,7 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
         else:
             await delete(zone, f"za/{other_id}", force=True)
         await root.receive_from(zone)
-        assert [resolve_app(each, "za").payload_digest for each in (root, zone)] == [A, A]
+        assert [resolve_app(controller, "za").payload_digest for controller in (root, zone)] == [A, A]
 
 
 async def test_first_reported_model_is_used_unless_one_is_registered(top: Controller) -> None:

@@ -22,22 +22,22 @@ from tools.lab.waiting import until
 @pytest.fixture
 async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add("zone", "global", master="global-control")
-        await top.start()
-        await until(lambda: "zone" in top.state.authority.records)
-        await top.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain="zone"))
-        yield top
+        await root.start()
+        await until(lambda: "zone" in root.state.authority.records)
+        await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain="zone"))
+        yield root
 
 
-async def connect_child(top: Controller, **hello: Any) -> ScriptedChild:
-    child = ScriptedChild(top, "zone-control", "zone")
+async def connect_child(root: Controller, **hello: Any) -> ScriptedChild:
+    child = ScriptedChild(root, "zone-control", "zone")
     await child.begin(**hello)
     return child
 
 
-async def open_tunnel(top: Controller) -> Any:
-    call = top.stub.ForwardPort()
+async def open_tunnel(root: Controller) -> Any:
+    call = root.stub.ForwardPort()
     await call.write(tunnel_pb2.ForwardPortRequest(node="n1", port="ssh"))
     return call
 

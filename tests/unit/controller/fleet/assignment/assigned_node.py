@@ -146,18 +146,18 @@ class AssignmentHarness:
         """Reports what the node runs, and follows its steps."""
         actual = node_pb2.ActualState(runtime={"health": health}, report_time=timestamp(self.root.now_ms))
         assigned = self.node.effective.desired.components
-        for name, each in components.items():
+        for name, component in components.items():
             state = actual.components.add(
-                name=name, version=each.target_version, health=health, version_was_declared=declared
+                name=name, version=component.target_version, health=health, version_was_declared=declared
             )
-            if each.HasField("configuration"):
-                state.config_hash = compute_configuration_hash(each.configuration)
+            if component.HasField("configuration"):
+                state.config_hash = compute_configuration_hash(component.configuration)
                 state.configuration_was_declared = declared
             if name in assigned:
                 # Like the agent, keep reporting a spec as applied after the component has drifted from it.
                 digest = compute_spec_digest(assigned[name])
                 applied = self.node.report.get_component_state(name).applied_spec_digest
-                if each == assigned[name] or applied == digest:
+                if component == assigned[name] or applied == digest:
                     state.applied_spec_digest = digest
             if fell_back:
                 attempt = self.sent().terms.attempt

@@ -61,7 +61,7 @@ def observe_report(
 
 
 @pytest.mark.parametrize(
-    ("told", "expected"),
+    ("actual_state", "expected"),
     [
         (report(10), StepObservation.TARGET_RUNNING),
         (report(-10), None),
@@ -84,9 +84,9 @@ def observe_report(
     ],
 )
 def test_only_the_measured_target_and_health_are_evidence(
-    told: node_pb2.ActualState, expected: StepObservation | None
+    actual_state: node_pb2.ActualState, expected: StepObservation | None
 ) -> None:
-    assert observe_report(step(), told) is expected
+    assert observe_report(step(), actual_state) is expected
 
 
 def test_previously_degraded_node_may_stay_degraded() -> None:
@@ -125,9 +125,9 @@ def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
 
 
 def test_update_is_matched_by_step_even_if_the_node_clock_jumps_back() -> None:
-    told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    told.components[0].updates[0].attempt = step().id
-    assert observe_report(step(), told) is StepObservation.FELL_BACK
+    actual_state = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    actual_state.components[0].updates[0].attempt = step().id
+    assert observe_report(step(), actual_state) is StepObservation.FELL_BACK
     later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     later.components[0].updates[0].attempt = "another"
     assert observe_report(step(), later) is None
@@ -140,13 +140,13 @@ def test_update_is_not_complete_while_the_agent_is_soaking_it() -> None:
 
 
 def test_failed_component_fails_the_step_once_all_have_rolled_back() -> None:
-    both, told = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    both, actual_state = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     both.components.add(name="db", version="2.1")
-    of_db = told.components.add(name="db").updates.add(version="2.1", attempt=both.id)
+    of_db = actual_state.components.add(name="db").updates.add(version="2.1", attempt=both.id)
     of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
-    assert observe_report(both, told) is None
+    assert observe_report(both, actual_state) is None
     of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
-    assert observe_report(both, told) is StepObservation.FELL_BACK
+    assert observe_report(both, actual_state) is StepObservation.FELL_BACK
 
 
 def test_previously_failed_node_must_recover() -> None:

@@ -49,17 +49,17 @@ class Host(NamedTuple):
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
     """An update to a version, which brings the gateway with the same number, or to a configuration."""
-    made = Update(component="gateway")
+    update = Update(component="gateway")
     if version:
-        made.version = f"{version}.0"
-        made.measurements.files.add(name=GATEWAY, digest=register_value(version))
-        made.measurements.files.add(name="/not/measured/here", digest=register_value(9))
+        update.version = f"{version}.0"
+        update.measurements.files.add(name=GATEWAY, digest=register_value(version))
+        update.measurements.files.add(name="/not/measured/here", digest=register_value(9))
     if config:
-        made.config_hash = register_value(config)
-        made.measurements.registers.add(register="configuration", value=register_value(config))
+        update.config_hash = register_value(config)
+        update.measurements.registers.add(register="configuration", value=register_value(config))
     if program:
-        made.measurements.registers.add(register="agent.program", value=register_value(program))
-    return made
+        update.measurements.registers.add(register="agent.program", value=register_value(program))
+    return update
 
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
@@ -113,8 +113,8 @@ def test_only_measurements_declared_by_the_update_may_change(
     sent: list[Update], reported: node_pb2.ActualState, host: Host, holds: bool
 ) -> None:
     baseline = first_baseline()
-    for each in sent:
-        baseline = add_planned_update(baseline, each)
+    for update in sent:
+        baseline = add_planned_update(baseline, update)
     verdict = appraise(host.says(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
@@ -151,15 +151,15 @@ def test_number_of_uninstalled_updates_is_limited() -> None:
     baseline = first_baseline()
     for version in range(2, 20):
         baseline = add_planned_update(baseline, update(version))
-    assert [each.version for each in baseline.updates] == ["16.0", "17.0", "18.0", "19.0"]
+    assert [update.version for update in baseline.updates] == ["16.0", "17.0", "18.0", "19.0"]
     assert len(baseline.updates) == MAX_UPDATES
 
 
 def test_operator_accepted_measurements_override_those_of_the_update() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    said = Host(gateway=7).says()
-    after = accept_measurements(said.registers, KEY, PINNED, baseline)
-    verdict = appraise(said, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
+    measurements = Host(gateway=7).says()
+    after = accept_measurements(measurements.registers, KEY, PINNED, baseline)
+    verdict = appraise(measurements, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
     assert verdict.evidence is AttestationEvidence.HOLDS
     assert verdict.new_baseline is not None
     assert verdict.new_baseline.files[GATEWAY] == register_value(7)
@@ -186,9 +186,9 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
 
 def beside(version: int) -> Update:
     """An update of another component, which brings the other file with the same number."""
-    made = Update(component="beside", version=f"{version}.0")
-    made.measurements.files.add(name=BESIDE, digest=register_value(version))
-    return made
+    update = Update(component="beside", version=f"{version}.0")
+    update.measurements.files.add(name=BESIDE, digest=register_value(version))
+    return update
 
 
 def test_components_are_updated_and_accepted_separately() -> None:
@@ -223,14 +223,14 @@ def test_the_configuration_of_every_component_is_attested_until_its_removal() ->
 
     reported.components.add(name="db", config_hash=register_value(5))
     baseline = accept_installed_updates(baseline, reported, NOW_MS)
-    assert [holds(Host(db=each)) for each in (register_value(5), register_value(6), "")] == [True, False, False]
+    assert [holds(Host(db=value)) for value in (register_value(5), register_value(6), "")] == [True, False, False]
 
     removal = Update(component="db", is_removal=True)
     removal.measurements.registers.add(register="configuration")
     baseline = add_planned_update(baseline, removal)
     assert holds(Host())
     baseline = accept_installed_updates(baseline, AT_1, NOW_MS)
-    assert [holds(Host(db=each)) for each in (register_value(5), "")] == [False, True]
+    assert [holds(Host(db=value)) for value in (register_value(5), "")] == [False, True]
 
 
 @pytest.mark.parametrize(

@@ -18,9 +18,9 @@ def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) 
 
 
 def rejection_reason(challenges: Challenges, *asked: object) -> str:
-    with pytest.raises(StatementRejected) as refused:
+    with pytest.raises(StatementRejected) as exc_info:
         challenges.consume(*asked)  # type: ignore[arg-type]
-    return refused.value.reason
+    return exc_info.value.reason
 
 
 def test_challenge_is_single_use() -> None:
@@ -48,9 +48,9 @@ def test_delayed_response_is_accepted_up_to_a_limit() -> None:
     challenges = Challenges(ttl_s=30)
     for node in ("fast", "slow", "endless"):
         challenges.add(challenge(node, b"a"))
-    assert challenges.expire_unanswered(31, lambda each: each.attester.node != "fast") == ["fast"]
+    assert challenges.expire_unanswered(31, lambda challenge: challenge.attester.node != "fast") == ["fast"]
     assert challenges.consume("slow", LINK, b"a", 60).created_s == 0
-    ended_s = next(s for s in range(60, 1000) if challenges.expire_unanswered(s, lambda each: True))
+    ended_s = next(s for s in range(60, 1000) if challenges.expire_unanswered(s, lambda _: True))
     assert MAX_CHALLENGE_AGE_S - 30 < ended_s <= MAX_CHALLENGE_AGE_S + 1
 
 
@@ -88,20 +88,20 @@ def test_pending_and_remembered_challenges_are_limited() -> None:
 
 
 def test_no_nonce_is_accepted_twice_in_random_sequences() -> None:
-    chance = random.Random(3)
+    rng = random.Random(3)
     challenges = Challenges(ttl_s=5, capacity=8)
     taken: set[bytes] = set()
     made: list[tuple[str, bytes]] = []
     now_s = 0.0
     for number in range(5_000):
-        now_s += chance.random()
-        node = f"n{chance.randrange(8)}"
-        if chance.random() < 0.4 and not challenges.is_full:
+        now_s += rng.random()
+        node = f"n{rng.randrange(8)}"
+        if rng.random() < 0.4 and not challenges.is_full:
             nonce = number.to_bytes(4, "big")
             challenges.add(challenge(node, nonce, now_s))
             made.append((node, nonce))
         elif made:
-            node, nonce = chance.choice(made[-20:])
+            node, nonce = rng.choice(made[-20:])
             try:
                 got = challenges.consume(node, LINK, nonce, now_s)
             except StatementRejected:

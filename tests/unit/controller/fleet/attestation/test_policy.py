@@ -83,17 +83,17 @@ def test_policies_combine_and_the_strictest_setting_wins() -> None:
 
 
 def test_statement_that_passes_in_a_child_never_fails_in_its_parent() -> None:
-    chance = random.Random(5)
+    rng = random.Random(5)
     registers = ("a", "b", "c")
     for _ in range(60):
         root = tree()
         for domain in (ROOT, "region-a"):
             rules = [
-                rule(register, *chance.sample(range(4), chance.randrange(1, 4)))
+                rule(register, *rng.sample(range(4), rng.randrange(1, 4)))
                 for register in registers
-                if chance.random() < 0.5
+                if rng.random() < 0.5
             ]
-            pinned = [register for register in registers if chance.random() < 0.5]
+            pinned = [register for register in registers if rng.random() < 0.5]
             declare(root, domain, Spec(rules=rules, pinned_registers=pinned))
         above, below = (
             resolve_attestation_policy(root.state, ROOT),

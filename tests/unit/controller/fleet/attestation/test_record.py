@@ -129,7 +129,7 @@ def test_new_measurements_are_recorded_even_if_not_required() -> None:
     statement = build_statement(r=1, other=8)
     verdict = appraise(statement, build_expectation("r"), PINNED)
     made = record(verified_attestation(), verdict, NOW_MS + 1)
-    assert {each.register for each in made.registers} == {"r", "other"}
+    assert {register.register for register in made.registers} == {"r", "other"}
     assert made.renewal
 
 
@@ -155,10 +155,10 @@ def test_failure_quarantines_the_node_if_the_policy_requires_it(
 ) -> None:
     entry = record(verified_attestation(), came(2), NOW_MS + 1)
     lived = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
-    asked = build_quarantine_request(
+    request = build_quarantine_request(
         entry, lived, build_expectation("r", on_failure=on_failure), is_fresh=is_fresh, principal="c"
     )
-    assert (asked is not None) == isolates
+    assert (request is not None) == isolates
 
 
 def test_a_verified_node_is_not_quarantined() -> None:
@@ -168,11 +168,11 @@ def test_a_verified_node_is_not_quarantined() -> None:
 
 def quarantined_state() -> lifecycle_pb2.LifecycleState:
     entry = record(verified_attestation(), came(2), NOW_MS + 1)
-    asked = build_quarantine_request(
+    request = build_quarantine_request(
         entry, None, build_expectation("r", on_failure=QUARANTINE), is_fresh=True, principal="c"
     )
-    assert asked is not None
-    return apply_transition(None, asked, NOW_MS + 1)
+    assert request is not None
+    return apply_transition(None, request, NOW_MS + 1)
 
 
 def release(**fields: Any) -> TransitionRequest:
@@ -190,8 +190,8 @@ def test_release_requires_a_new_verification_or_an_override() -> None:
 
 
 def test_release_from_an_unrelated_quarantine_requires_no_attestation() -> None:
-    asked = TransitionRequest(LifecycleTrigger.QUARANTINE, "bad seal", exit_condition="a new one")
-    held = apply_transition(None, asked, NOW_MS)
+    request = TransitionRequest(LifecycleTrigger.QUARANTINE, "bad seal", exit_condition="a new one")
+    held = apply_transition(None, request, NOW_MS)
     assert apply_transition(held, release(), NOW_MS + 1).phase == LifecycleStage.ACTIVE.phase
 
 
@@ -211,4 +211,4 @@ def test_node_measurements_cannot_flood_the_log() -> None:
     made = build_next_record(None, verdict, demands, NOW_MS, "c", None)
     assert made is not None
     assert len(made.findings) == 20
-    assert sum(len(each.parts) for each in made.findings) == MAX_PARTS_SHOWN
+    assert sum(len(finding.parts) for finding in made.findings) == MAX_PARTS_SHOWN

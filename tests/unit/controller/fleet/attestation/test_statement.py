@@ -22,31 +22,31 @@ Statement = nodelink_pb2.AttestationStatement
 
 
 def unsigned_statement(**registers: list[bytes]) -> Statement:
-    said = Statement(nonce=b"\x05" * 32, scheme="ed25519", public_key=SIGNER.public_key)
-    said.time.seconds = 1_800_000_000
+    statement = Statement(nonce=b"\x05" * 32, scheme="ed25519", public_key=SIGNER.public_key)
+    statement.time.seconds = 1_800_000_000
     for name, digests in sorted(registers.items()):
-        register = said.registers.add(name=name, value=extend_register(digests))
+        register = statement.registers.add(name=name, value=extend_register(digests))
         for number, digest in enumerate(digests):
             register.events.add(name=f"f{number}", digest=digest)
-    return said
+    return statement
 
 
-def sign_statement(said: Statement, attester: Attester = SPEAKER) -> Statement:
-    said.signature = SIGNER.sign(statement_message(said, attester))
-    return said
+def sign_statement(statement: Statement, attester: Attester = SPEAKER) -> Statement:
+    statement.signature = SIGNER.sign(statement_message(statement, attester))
+    return statement
 
 
-def rejection_reason(said: Statement, attester: Attester = SPEAKER) -> str:
-    with pytest.raises(StatementRejected) as refused:
-        verify_statement(said, attester, VERIFIER)
-    return refused.value.reason
+def rejection_reason(statement: Statement, attester: Attester = SPEAKER) -> str:
+    with pytest.raises(StatementRejected) as exc_info:
+        verify_statement(statement, attester, VERIFIER)
+    return exc_info.value.reason
 
 
 def test_valid_statement_is_parsed() -> None:
-    said = verify_statement(sign_statement(unsigned_statement(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
-    assert said.registers["b"] == "sha256:" + "0" * 64
-    assert said.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
-    assert (said.run, said.node_ms) == ("r1", 1_800_000_000_000)
+    statement = verify_statement(sign_statement(unsigned_statement(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
+    assert statement.registers["b"] == "sha256:" + "0" * 64
+    assert statement.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
+    assert (statement.run, statement.node_ms) == ("r1", 1_800_000_000_000)
 
 
 @pytest.mark.parametrize(
@@ -63,46 +63,46 @@ def test_statement_is_bound_to_its_node_run_and_controller(attester: Attester) -
     assert rejection_reason(sign_statement(unsigned_statement(a=[b"\x01" * 32])), attester) == "BAD_SIGNATURE"
 
 
-def _other_nonce(said: Statement) -> None:
-    said.nonce = b"\x06" * 32
+def _other_nonce(statement: Statement) -> None:
+    statement.nonce = b"\x06" * 32
 
 
-def _other_time(said: Statement) -> None:
-    said.time.nanos = 1
+def _other_time(statement: Statement) -> None:
+    statement.time.nanos = 1
 
 
-def _other_value(said: Statement) -> None:
-    said.registers[0].events[0].digest = b"\x09" * 32
-    said.registers[0].value = extend_register([b"\x09" * 32])
+def _other_value(statement: Statement) -> None:
+    statement.registers[0].events[0].digest = b"\x09" * 32
+    statement.registers[0].value = extend_register([b"\x09" * 32])
 
 
-def _other_part_name(said: Statement) -> None:
-    said.registers[0].events[0].name = "another.py"
+def _other_part_name(statement: Statement) -> None:
+    statement.registers[0].events[0].name = "another.py"
 
 
-def _register_less(said: Statement) -> None:
-    del said.registers[0]
+def _register_less(statement: Statement) -> None:
+    del statement.registers[0]
 
 
-def _register_more(said: Statement) -> None:
-    said.registers.add(name="zz", value=bytes(32))
+def _register_more(statement: Statement) -> None:
+    statement.registers.add(name="zz", value=bytes(32))
 
 
-def _other_key(said: Statement) -> None:
-    said.public_key = Ed25519Signer.generate().public_key
+def _other_key(statement: Statement) -> None:
+    statement.public_key = Ed25519Signer.generate().public_key
 
 
 @pytest.mark.parametrize(
     "change", [_other_nonce, _other_time, _other_value, _other_part_name, _register_less, _register_more, _other_key]
 )
 def test_modifying_any_field_invalidates_the_statement(change: Callable[[Statement], None]) -> None:
-    said = sign_statement(unsigned_statement(a=[b"\x01" * 32]))
-    change(said)
-    assert rejection_reason(said) == "BAD_SIGNATURE"
+    statement = sign_statement(unsigned_statement(a=[b"\x01" * 32]))
+    change(statement)
+    assert rejection_reason(statement) == "BAD_SIGNATURE"
 
 
 @pytest.mark.parametrize(
-    ("said", "reason"),
+    ("statement", "reason"),
     [
         (unsigned_statement(**{f"r{n:02}": [] for n in range(MAX_REGISTERS + 1)}), "OVERSIZED"),
         (unsigned_statement(a=[b"\x01" * 32] * (MAX_EVENTS + 1)), "OVERSIZED"),
@@ -110,8 +110,8 @@ def test_modifying_any_field_invalidates_the_statement(change: Callable[[Stateme
         (unsigned_statement(**{"Not a name": []}), "MALFORMED"),
     ],
 )
-def test_limits_are_checked_before_the_signature(said: Statement, reason: str) -> None:
-    assert rejection_reason(said) == reason
+def test_limits_are_checked_before_the_signature(statement: Statement, reason: str) -> None:
+    assert rejection_reason(statement) == reason
 
 
 def test_oversized_part_name_or_statement_is_rejected() -> None:
@@ -137,19 +137,19 @@ def test_registers_must_be_unique_sorted_and_consistent_with_their_parts() -> No
 
 
 def test_mutated_statement_never_verifies_with_different_content() -> None:
-    chance = random.Random(11)
+    rng = random.Random(11)
     whole = sign_statement(unsigned_statement(a=[b"\x01" * 32], b=[b"\x02" * 32] * 3)).SerializeToString()
     original = verify_statement(Statement.FromString(whole), SPEAKER, VERIFIER)
-    refused = 0
+    rejection = 0
     for _ in range(2_000):
         raw = bytearray(whole)
-        raw[chance.randrange(len(raw))] ^= 1 << chance.randrange(8)
+        raw[rng.randrange(len(raw))] ^= 1 << rng.randrange(8)
         try:
-            said = verify_statement(Statement.FromString(bytes(raw)), SPEAKER, VERIFIER)
+            statement = verify_statement(Statement.FromString(bytes(raw)), SPEAKER, VERIFIER)
         except (DecodeError, StatementRejected):
-            refused += 1
+            rejection += 1
             continue
         # A flipped bit may lie where protobuf reads nothing.
-        assert said == original
-        assert said.get_parts("b") == original.get_parts("b")
-    assert refused > 1_900
+        assert statement == original
+        assert statement.get_parts("b") == original.get_parts("b")
+    assert rejection > 1_900

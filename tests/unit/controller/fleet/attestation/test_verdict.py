@@ -65,11 +65,11 @@ def judge_register(measured: int | None, allowed: set[int] | None, pinned: bool,
 
 
 def test_random_fleet_fails_on_exactly_the_mismatched_registers() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(500):
-        names = [f"r{number}" for number in range(chance.randrange(1, 8))]
-        pinned = {name: chance.randrange(4) for name in names}
-        measured = {name: chance.randrange(4) for name in names if chance.random() < 0.9}
+        names = [f"r{number}" for number in range(rng.randrange(1, 8))]
+        pinned = {name: rng.randrange(4) for name in names}
+        measured = {name: rng.randrange(4) for name in names if rng.random() < 0.9}
         baseline = Baseline({name: register_value(number) for name, number in pinned.items()}, KEY)
         verdict = appraise(build_statement(KEY, **measured), build_expectation(*names), baseline)
         differing = sorted(n for n in names if measured.get(n) != pinned[n])

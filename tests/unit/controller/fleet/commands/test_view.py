@@ -31,8 +31,8 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
 
 
 def cancel(controller: MemoryController, domain: str, reason: str, principal: str) -> None:
-    asked = facts_pb2.CancelRequest(command_id="c1", reason=reason)
-    controller.submit(lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, asked, principal=principal))
+    request = facts_pb2.CancelRequest(command_id="c1", reason=reason)
+    controller.submit(lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, request, principal=principal))
 
 
 def command_view(controller: MemoryController) -> command_pb2.Command:
@@ -70,8 +70,8 @@ def test_earliest_cancellation_across_domains_is_shown(root: MemoryController) -
     cancel(root, ROOT, "", "user:root")
     assert told_of_cancel(command_view(root)) == (True, "", "user:root", START_MS + 2_000)
     root.receive_from(zone)
-    told = (True, "the zone is being rewired", "user:zone", START_MS + 1_000)
-    assert told_of_cancel(command_view(root)) == told
+    expected = (True, "the zone is being rewired", "user:zone", START_MS + 1_000)
+    assert told_of_cancel(command_view(root)) == expected
 
 
 def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:

@@ -48,7 +48,7 @@ class Zone:
 
     @property
     def log(self) -> dict[DeliveryTarget, Delivery]:
-        return {each.target: each for each in self.records}
+        return {record.target: record for record in self.records}
 
     def step(self, event: DelivererInput) -> None:
         self._apply(self.core.step(event, self.now_ms))
@@ -62,8 +62,8 @@ class Zone:
         self.now_ms = end_ms
 
     def _apply(self, effects: list[deliverer.Effect]) -> None:
-        self.records += (each.delivery for each in effects if isinstance(each, RecordDelivery))
-        self.sends += (each for each in effects if isinstance(each, SendCommand))
+        self.records += (effect.delivery for effect in effects if isinstance(effect, RecordDelivery))
+        self.sends += (effect for effect in effects if isinstance(effect, SendCommand))
         self.core.mark_committed()
 
     def link(self, node: str) -> None:
@@ -126,7 +126,7 @@ def test_cancel_stops_queued_deliveries() -> None:
     zone.run()
     zone.step(CancelSeen("zone", name))
     zone.run(MAX_HOLD_MS)
-    states = Counter(each.state for each in zone.log.values())
+    states = Counter(entry.state for entry in zone.log.values())
     assert states == {DeliveryState.DISPATCHED: MAX_SLOTS // 2, DeliveryState.CANCELLED: MAX_SLOTS // 2}
 
 
@@ -206,6 +206,6 @@ def test_delivery_guarantees_hold_for_any_window_size(happenings: list[Happening
 @examples(percent=40)
 @given(_HAPPENINGS)
 def test_window_does_not_change_the_outcome_of_repeatable_commands(happenings: list[Happening]) -> None:
-    uncancelled = [each for each in happenings if each[0] not in ("once", "cancel")]
+    uncancelled = [entry for entry in happenings if entry[0] not in ("once", "cancel")]
     narrow, unlimited = (run_history(uncancelled, places).log for places in (2, 10**9))
     assert {t: d.state for t, d in narrow.items()} == {t: d.state for t, d in unlimited.items()}

@@ -65,8 +65,8 @@ def test_evidence_is_produced_at_its_deadline(
     columns = row(**measured)
     assert due(columns, before_s) == []
     assert due(columns, at_s) == [evidence]
-    told = format_measurement(evidence, columns, 0, LIMITS, "", at_s)
-    assert any(letter.isdigit() for letter in told)
+    description = format_measurement(evidence, columns, 0, LIMITS, "", at_s)
+    assert any(letter.isdigit() for letter in description)
 
 
 def test_high_round_trip_time_counts_only_when_sustained() -> None:

@@ -145,9 +145,9 @@ def test_flapping_is_rate_limited_and_the_final_state_is_always_recorded() -> No
             records.append(gone(links, now_s))
         now_s += 1.0
         records.append(record_contact(links, now_s))
-    told = [record for record in records if record is not None]
-    assert len(told) <= RECORDS_BURST + 2 * (now_s / 30 + 1)
-    last = told[-1].state
+    written = [record for record in records if record is not None]
+    assert len(written) <= RECORDS_BURST + 2 * (now_s / 30 + 1)
+    last = written[-1].state
     for _ in range(60):
         now_s += 1.0
         change = record_contact(links, now_s)

@@ -74,9 +74,9 @@ class Zone:
         return outcome
 
     def refusal(self, *comes: Any, **more: Any) -> str:
-        with pytest.raises((EnrollmentRejected, QueueFull)) as refused:
+        with pytest.raises((EnrollmentRejected, QueueFull)) as exc_info:
             self.comes(*comes, **more)
-        return refused.value.reason
+        return exc_info.value.reason
 
     def decide(self, step: EnrollmentStep, node: str = "n1") -> None:
         subject = f"enrollments/{node}"

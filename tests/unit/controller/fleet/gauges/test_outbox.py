@@ -119,7 +119,7 @@ class Zone:
             finder.scan(commit)
         self.controller.commits = prune_commits(self.controller.commits, finder.events)
         self.restart()
-        return sum(len(each) for stream, each in finder.events.items() if stream.lane is Lane.LOCAL)
+        return sum(len(event) for stream, event in finder.events.items() if stream.lane is Lane.LOCAL)
 
     def sync(self) -> None:
         self.root.now_ms = self.controller.now_ms

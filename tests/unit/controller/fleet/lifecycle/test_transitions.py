@@ -28,8 +28,8 @@ def at(stage: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
 
 
 def test_transition_records_previous_stage_reason_and_author() -> None:
-    asked = TransitionRequest(T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a")
-    entered = apply_transition(at(LifecycleStage.MAINTENANCE_SCHEDULED), asked, NOW_MS)
+    request = TransitionRequest(T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a")
+    entered = apply_transition(at(LifecycleStage.MAINTENANCE_SCHEDULED), request, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
     assert entered.previous_phase == lifecycle_pb2.LIFECYCLE_PHASE_UPDATING
     assert entered.previous_state == "MAINTENANCE_SCHEDULED"
@@ -39,10 +39,10 @@ def test_transition_records_previous_stage_reason_and_author() -> None:
 
 
 def test_illegal_transition_error_lists_the_legal_ones() -> None:
-    with pytest.raises(WrongState, match="ENROLL") as refused:
+    with pytest.raises(WrongState, match="ENROLL") as exc_info:
         apply_transition(at(LifecycleStage.PROVISIONING), TransitionRequest(T.ACTIVATE), NOW_MS)
-    assert refused.value.metadata["state"] == "PROVISIONING"
-    assert refused.value.metadata["legal"].split(", ") == [
+    assert exc_info.value.metadata["state"] == "PROVISIONING"
+    assert exc_info.value.metadata["legal"].split(", ") == [
         "ENROLL",
         "QUARANTINE",
         "START_DECOMMISSION",
@@ -54,7 +54,7 @@ def test_illegal_transition_error_lists_the_legal_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "field"),
+    ("request", "field"),
     [
         (TransitionRequest(T.QUARANTINE, exit_condition="x"), "reason"),
         (TransitionRequest(T.QUARANTINE, "why"), "exit_condition"),
@@ -69,10 +69,10 @@ def test_illegal_transition_error_lists_the_legal_ones() -> None:
         (TransitionRequest(T.REPLACE_HARDWARE), "hardware"),
     ],
 )
-def test_missing_required_fields_are_reported(asked: TransitionRequest, field: str) -> None:
-    with pytest.raises(InvalidWrite) as refused:
-        apply_transition(at(LifecycleStage.ACTIVE), asked, NOW_MS)
-    assert refused.value.metadata["field"] == field
+def test_missing_required_fields_are_reported(request: TransitionRequest, field: str) -> None:
+    with pytest.raises(InvalidWrite) as exc_info:
+        apply_transition(at(LifecycleStage.ACTIVE), request, NOW_MS)
+    assert exc_info.value.metadata["field"] == field
 
 
 def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
@@ -105,10 +105,10 @@ def test_emergency_wipe_stays_pending_until_confirmed() -> None:
     with pytest.raises(WrongState, match="only DECOMMISSION_STEP_WIPED"):
         apply_transition(state, moved, NOW_MS)
     retired = apply_transition(state, TransitionRequest(T.RETIRE), NOW_MS)
-    for each in (state, retired):
-        assert each.wipe_not_confirmed
-        after = apply_transition(each, wiped, NOW_MS)
-        assert (after.phase, after.wipe_not_confirmed) == (each.phase, False)
+    for node_state in (state, retired):
+        assert node_state.wipe_not_confirmed
+        after = apply_transition(node_state, wiped, NOW_MS)
+        assert (after.phase, after.wipe_not_confirmed) == (node_state.phase, False)
         with pytest.raises(WrongState, match="once"):
             apply_transition(after, wiped, NOW_MS)
     with pytest.raises(WrongState, match="only be confirmed after an emergency"):
@@ -116,8 +116,8 @@ def test_emergency_wipe_stays_pending_until_confirmed() -> None:
 
 
 def test_maintenance_expires_automatically() -> None:
-    asked = TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
-    state = apply_transition(at(LifecycleStage.DEGRADED), asked, NOW_MS)
+    request = TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
+    state = apply_transition(at(LifecycleStage.DEGRADED), request, NOW_MS)
     assert end_expired_maintenance(state, NOW_MS + HOUR_MS - 1) is None
     ended = end_expired_maintenance(state, NOW_MS + HOUR_MS)
     assert ended is not None
@@ -131,7 +131,7 @@ def test_maintenance_expires_automatically() -> None:
 def test_replaced_hardware_is_kept_in_the_history() -> None:
     old = supply_chain_pb2.HardwareIdentity(serial="HW-1")
     new = supply_chain_pb2.HardwareIdentity(serial="HW-2")
-    asked = TransitionRequest(T.REPLACE_HARDWARE, "broken board", hardware=new, old_hardware=old)
-    entered = apply_transition(at(LifecycleStage.MAINTENANCE_UNSCHEDULED), asked, NOW_MS)
+    request = TransitionRequest(T.REPLACE_HARDWARE, "broken board", hardware=new, old_hardware=old)
+    entered = apply_transition(at(LifecycleStage.MAINTENANCE_UNSCHEDULED), request, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
     assert entered.replaced_hardware == old

@@ -36,10 +36,10 @@ class PolicyEditor:
 
     @property
     def order(self) -> list[str]:
-        return [each.id for each in self.history.revisions]
+        return [revision.id for revision in self.history.revisions]
 
     def ids(self, *roles: str) -> list[str]:
-        return [each.id if (each := getattr(self.history, role)) else "" for role in roles]
+        return [revision.id if (revision := getattr(self.history, role)) else "" for role in roles]
 
     def write(self, version: str | None, **fields: Any) -> str:
         """Writes the policy, by default with a strategy. The version None deletes it."""
@@ -146,7 +146,7 @@ def test_the_latest_revision_follows_the_conflict_winner(
     won, lost = (of_root, of_owner) if strategy == LAST_WRITE_WINS else (of_owner, of_root)
     assert owner.order == root.order == [*won, *lost, base]
     assert [owner.write("4"), *won, *lost, base] == owner.order
-    assert [each.id for each in owner.history.revisions if each.is_loser] == lost
+    assert [revision.id for revision in owner.history.revisions if revision.is_loser] == lost
 
 
 def test_a_losing_removal_of_the_strategy_reaches_no_further_node(owner: PolicyEditor, root: PolicyEditor) -> None:

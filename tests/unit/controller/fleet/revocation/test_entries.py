@@ -87,7 +87,7 @@ def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first
     for controller in (root, zone):
         assert Revocations(controller.state, Clock(999_000)).find((), "zone", "node:n1", 199)
     # An inherited context could make the ancestor's event too large to write.
-    [own] = (each for each in root.state.siblings(key) if each.origin == root.identity.origin)
+    [own] = (sibling for sibling in root.state.siblings(key) if sibling.origin == root.identity.origin)
     assert not own.context
 
 
@@ -136,10 +136,10 @@ def test_incremental_index_matches_the_index_after_a_restart() -> None:
     state_revocation(root, ROOT)
     assert root.last_applied is not None
     index.on_commit(root.last_applied)
-    for each in (index, Revocations(root.state, Clock())):
-        assert each.find((certificate,), ROOT, NOBODY, 0) is not None
-        assert each.find((certificate._replace(domain="region-a"),), ROOT, NOBODY, 0) is None
-        assert each.count(ROOT) == 1
+    for revocations in (index, Revocations(root.state, Clock())):
+        assert revocations.find((certificate,), ROOT, NOBODY, 0) is not None
+        assert revocations.find((certificate._replace(domain="region-a"),), ROOT, NOBODY, 0) is None
+        assert revocations.count(ROOT) == 1
 
 
 def test_expired_entry_is_dropped_unless_extended() -> None:

@@ -104,9 +104,9 @@ def waive(tree: MemoryController, *waivers: drift_pb2.DriftWaiver) -> None:
 
 
 def build_waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.DriftWaiver:
-    made = drift_pb2.DriftWaiver(field=field, reason="test", any_value=True, **fields)
-    made.expire_time.FromMilliseconds(tree.now_ms + 60_000)
-    return made
+    waiver = drift_pb2.DriftWaiver(field=field, reason="test", any_value=True, **fields)
+    waiver.expire_time.FromMilliseconds(tree.now_ms + 60_000)
+    return waiver
 
 
 def compute_drift(tree: MemoryController, later_ms: int = 0) -> NodeDrift:

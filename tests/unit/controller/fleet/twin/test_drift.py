@@ -333,7 +333,7 @@ def test_a_policy_version_is_unknown_while_the_component_is_missing(tree: Memory
 def test_a_withdrawn_configuration_drifts_until_it_is_gone(tree: MemoryController) -> None:
     put_policy(tree, ROOT, target_version="1.0")
     write_report(tree, components=running_app("1.0", {"a": 1}, configuration_was_declared=True))
-    assert [each.field for each in compute_drift(tree).objects] == ["components.app.configuration.a"]
+    assert [entry.field for entry in compute_drift(tree).objects] == ["components.app.configuration.a"]
     write_report(tree, components=running_app("1.0", {}, configuration_was_declared=True))
     assert compute_drift(tree).state == IN_SPEC
 

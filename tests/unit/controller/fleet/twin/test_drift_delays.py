@@ -36,7 +36,7 @@ def tree() -> MemoryController:
 
 
 def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
-    return [(enum_field_name(each, "reason"), [*each.fields]) for each in explain_delays(compute_drift(tree))]
+    return [(enum_field_name(delay, "reason"), [*delay.fields]) for delay in explain_delays(compute_drift(tree))]
 
 
 def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
@@ -56,9 +56,9 @@ def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> N
 
 def test_waiting_does_not_hide_drift_from_the_assigned_spec(tree: MemoryController) -> None:
     write_report(tree, {"port": 2}, reported_version="1.0")
-    assert [each.field for each in compute_drift(tree).assigned_objects] == [PORT]
+    assert [drifted.field for drifted in compute_drift(tree).assigned_objects] == [PORT]
     write_report(tree, {"port": 1}, reported_version="0.9")
-    assert [each.field for each in compute_drift(tree).assigned_objects] == [VERSION]
+    assert [drifted.field for drifted in compute_drift(tree).assigned_objects] == [VERSION]
 
 
 @pytest.mark.parametrize("domain", [ROOT, ZONE])

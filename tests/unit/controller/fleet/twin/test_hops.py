@@ -65,21 +65,21 @@ class ThreeLevels:
 
 @pytest.fixture
 def levels() -> ThreeLevels:
-    top = root_controller()
-    region = child_controller(top, "region-a-control", "region-a")
+    root = root_controller()
+    region = child_controller(root, "region-a-control", "region-a")
     zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.declare("cluster-c", "edge-a1")
     child_controller(region, "edge-a2-control", "edge-a2")
-    record_first_sync(top, Hop(top.name, region.name, "region-a"))
+    record_first_sync(root, Hop(root.name, region.name, "region-a"))
     record_first_sync(region, TO_ZONE)
     record_first_sync(region, Hop(region.name, "edge-a2-control", "edge-a2"))
     record_first_sync(zone, Hop(zone.name, region.name, "edge-a1"))
     region.receive_from(zone)
-    top.receive_from(region)
-    top.receive_from(zone)
-    for controller in (top, region, zone):
+    root.receive_from(region)
+    root.receive_from(zone)
+    for controller in (root, region, zone):
         controller.now_ms += IDLE_MS
-    return ThreeLevels(top, region, zone)
+    return ThreeLevels(root, region, zone)
 
 
 def record_first_sync(writer: MemoryController, hop: Hop) -> None:
@@ -120,12 +120,12 @@ def test_partition_and_recovery_are_visible_two_hops_away(levels: ThreeLevels) -
     assert freshness(levels.top, seen).is_reachable("edge-a1") is True
     record(levels.region, TO_ZONE, DOWN, heard_ms=cut_ms, decided_ms=levels.region.now_ms)
     levels.top.receive_from(levels.region)
-    told = freshness(levels.top, seen)
-    assert told.unreachable_since_ms("edge-a1") == cut_ms
-    assert told.unreachable_since_ms("cluster-c") == cut_ms
-    assert told.unreachable_since_ms("edge-a2") is None
-    assert told.unreachable_since_ms("region-a") is None
-    assert told.is_reachable("edge-a1") is False
+    view = freshness(levels.top, seen)
+    assert view.unreachable_since_ms("edge-a1") == cut_ms
+    assert view.unreachable_since_ms("cluster-c") == cut_ms
+    assert view.unreachable_since_ms("edge-a2") is None
+    assert view.unreachable_since_ms("region-a") is None
+    assert view.is_reachable("edge-a1") is False
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, UP, heard_ms=now_ms, decided_ms=now_ms)
     levels.top.receive_from(levels.region)
@@ -147,16 +147,16 @@ def test_earlier_of_two_partitions_takes_precedence(levels: ThreeLevels) -> None
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     levels.top.receive_from(levels.region)
-    told = freshness(levels.top, cut(0.0))
-    assert told.unreachable_since_ms("region-a") == levels.top.now_ms
-    assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
+    view = freshness(levels.top, cut(0.0))
+    assert view.unreachable_since_ms("region-a") == levels.top.now_ms
+    assert view.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
 
 
 def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(levels: ThreeLevels) -> None:
     levels.top.now_ms += 11 * MINUTE_MS
-    told = freshness(levels.top, cut(60.0))
-    assert told.unreachable_since_ms("region-a") == levels.top.now_ms - MINUTE_MS
-    assert told.unreachable_since_ms("edge-a1") == levels.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
+    view = freshness(levels.top, cut(60.0))
+    assert view.unreachable_since_ms("region-a") == levels.top.now_ms - MINUTE_MS
+    assert view.unreachable_since_ms("edge-a1") == levels.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
 
 
 def test_upstream_partition_is_visible_downstream(levels: ThreeLevels) -> None:
@@ -164,9 +164,9 @@ def test_upstream_partition_is_visible_downstream(levels: ThreeLevels) -> None:
     now_ms = levels.region.now_ms
     record(levels.region, hop, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     levels.zone.receive_from(levels.region)
-    told = freshness(levels.zone, in_sync_between())
-    assert told.unreachable_since_ms(ROOT) == now_ms - MINUTE_MS
-    assert told.unreachable_since_ms("region-a") is None
+    view = freshness(levels.zone, in_sync_between())
+    assert view.unreachable_since_ms(ROOT) == now_ms - MINUTE_MS
+    assert view.unreachable_since_ms("region-a") is None
 
 
 def test_a_standby_knows_what_its_leader_recorded(levels: ThreeLevels) -> None:
@@ -213,10 +213,10 @@ def test_freshness_is_never_in_the_future_after_a_clock_jump(levels: ThreeLevels
 
 def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(levels: ThreeLevels) -> None:
     now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
-    told = freshness(levels.top, in_sync_between(until_s=1.0))
-    assert told.as_of_ms("region-a") == now_ms - 1000
+    view = freshness(levels.top, in_sync_between(until_s=1.0))
+    assert view.as_of_ms("region-a") == now_ms - 1000
     # That a link between others is gone is told by one of them, some seconds later.
-    assert told.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
+    assert view.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
 
 
 def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(levels: ThreeLevels) -> None:
@@ -233,21 +233,21 @@ def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(levels: Thr
 def test_freshness_does_not_jump_when_a_link_reconnects(levels: ThreeLevels) -> None:
     levels.top.now_ms += 11 * MINUTE_MS
     for now in (Seen([InSyncPeriod(-3600, -5)]), Seen([InSyncPeriod(-3600, -5)], stands=False)):
-        told = freshness(levels.top, now)
-        assert told.as_of_ms("region-a") == levels.top.now_ms - 5_000
-        assert told.as_of_ms("edge-a1") == levels.top.now_ms - 5_000 - TOLD_AFTER_MS
-    assert told.unreachable_since_ms("region-a") == told.as_of_ms("region-a")
+        view = freshness(levels.top, now)
+        assert view.as_of_ms("region-a") == levels.top.now_ms - 5_000
+        assert view.as_of_ms("edge-a1") == levels.top.now_ms - 5_000 - TOLD_AFTER_MS
+    assert view.unreachable_since_ms("region-a") == view.as_of_ms("region-a")
 
 
 def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(levels: ThreeLevels) -> None:
     now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
     back = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-5, 0)])
-    told = freshness(levels.top, back)
-    assert told.unreachable_since_ms("region-a") is None
-    assert told.as_of_ms("region-a") == now_ms
-    assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
-    assert told.as_of_ms("edge-a1") == told.unreachable_since_ms("edge-a1")
-    assert told.is_reachable("edge-a1") is False
+    view = freshness(levels.top, back)
+    assert view.unreachable_since_ms("region-a") is None
+    assert view.as_of_ms("region-a") == now_ms
+    assert view.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
+    assert view.as_of_ms("edge-a1") == view.unreachable_since_ms("edge-a1")
+    assert view.is_reachable("edge-a1") is False
     settled = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-TOLD_AFTER_MS / 1000, 0)])
     assert freshness(levels.top, settled).unreachable_since_ms("edge-a1") is None
 
@@ -262,9 +262,9 @@ def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(levels: 
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, UP, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     levels.top.receive_from(levels.region)
-    told = freshness(levels.top, in_sync_between())
-    assert told.unreachable_since_ms("edge-a1") is None
-    assert told.unreachable_since_ms("cluster") == now_ms - MINUTE_MS - TOLD_AFTER_MS
+    view = freshness(levels.top, in_sync_between())
+    assert view.unreachable_since_ms("edge-a1") is None
+    assert view.unreachable_since_ms("cluster") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     levels.top.now_ms += TOLD_AFTER_MS
     assert freshness(levels.top, in_sync_between()).unreachable_since_ms("cluster") is None
 

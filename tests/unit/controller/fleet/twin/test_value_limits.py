@@ -56,7 +56,7 @@ def test_date_is_within_its_limit_until_a_deadline() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "told"),
+    ("fields", "expected_text"),
     [
         ({"value": ""}, "has an invalid value name"),
         ({"value": "peers", "min": 1}, "has an invalid value name"),
@@ -67,10 +67,10 @@ def test_date_is_within_its_limit_until_a_deadline() -> None:
         ({"max_age": -DAY}, "has a negative duration"),
     ],
 )
-def test_invalid_limits_are_rejected(fields: dict[str, Any], told: str) -> None:
-    with pytest.raises(InvalidWrite, match=told) as caught:
+def test_invalid_limits_are_rejected(fields: dict[str, Any], expected_text: str) -> None:
+    with pytest.raises(InvalidWrite, match=expected_text) as exc_info:
         check_value_limits([limit(value="a.b", max=1), limit(**fields)])
-    assert caught.value.metadata["field"] == "spec.value_limits[1]"
+    assert exc_info.value.metadata["field"] == "spec.value_limits[1]"
 
 
 def test_duplicate_or_too_many_limits_are_rejected() -> None:

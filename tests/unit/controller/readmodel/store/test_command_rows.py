@@ -77,7 +77,7 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
                 for record in replayed.table.peek(ROOT, subject).get(COMMAND, ())
             )
             positions = list(table.commands.iter_newest(bool))
-            assert [each.partition("/")[2] for each in positions] == [name for _, name in issued]
+            assert [position.partition("/")[2] for position in positions] == [name for _, name in issued]
             for count, position in enumerate(positions, 1):
                 assert list(table.commands.iter_newest(bool, position)) == positions[count:]
             assert state_contents(replica.state) == state_contents(replayed)
@@ -215,7 +215,7 @@ async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, boo
                 node
                 for node in "xy"
                 if (writes := table.peek(ROOT, f"commands/a/{node}").get(DELIVERY))
-                and all(each.body().state in FINISHED for each in writes)
+                and all(write.body().state in FINISHED for write in writes)
             }
             expected = [] if targets == finished else ["commands/a"]
             assert replica.state.table.commands.list_unfinished(ROOT) == expected
@@ -262,7 +262,7 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
             if node in record.body().nodes
         )
         positions = list(commands.iter_newest(in_scope, node=node))
-        assert [each[-1] for each in positions] == list(dict.fromkeys(name for _, name in records))
+        assert [position[-1] for position in positions] == list(dict.fromkeys(name for _, name in records))
         for count, position in enumerate(positions, 1):
             assert list(commands.iter_newest(in_scope, position, node)) == positions[count:]
 
@@ -276,10 +276,10 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
             assert position in commands.iter_by_state(in_scope, [count_field.number])
         if not view.done:
             assert position in indexed
-        elif is_saved and not any(view.name in commands.list_unfinished(each) for each in DOMAINS):
+        elif is_saved and not any(view.name in commands.list_unfinished(domain) for domain in DOMAINS):
             assert position not in indexed
         assert list(commands.iter_by_state(in_scope, [DISPATCHED], position)) == [
-            each for each in indexed if each > position
+            entry for entry in indexed if entry > position
         ]
 
 

@@ -19,7 +19,7 @@ def test_index_of_a_run_record_is_linear_in_its_domains() -> None:
         table = SubjectTable()
         for number in range(domain_count):
             table.put_stored([(f"zone-{number:04}", "jobruns/parent.restart", 0)])
-        return len(pickle.dumps([each for each in vars(table).values() if isinstance(each, dict)]))
+        return len(pickle.dumps([attribute for attribute in vars(table).values() if isinstance(attribute, dict)]))
 
     assert measure_bytes(800) < 5 * measure_bytes(200)
 

@@ -29,12 +29,12 @@ from tools.lab.waiting import until
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     async with run_controller_tree(tmp_path) as tree:
-        top = tree.add("global")
+        root = tree.add("global")
         tree.add("region", "global")
         for domain in (OURS, THEIRS):
             tree.add(domain, "region")
         await tree.start()
-        await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
+        await until(lambda: len(root.replica.state.authority.records) == 4, "the domains")
         yield tree
 
 
@@ -48,7 +48,7 @@ async def publish(tree: ControllerTree, version: str, domain: str = "global") ->
     spec = artifact_pb2.ArtifactSpec(
         kind="ARTIFACT_KIND_CONTAINER_IMAGE", component="web", version=version, digest=digest
     )
-    for image in (blobs.image(digest, each) for each in architectures):
+    for image in (blobs.image(digest, architecture) for architecture in architectures):
         spec.platforms.add(
             platform=release_pb2.Platform(architecture=image.architecture),
             digest=image.manifest.digest,
@@ -61,8 +61,8 @@ async def publish(tree: ControllerTree, version: str, domain: str = "global") ->
     return spec
 
 
-async def wait_for_resource(place: Controller, domain: str, collection: str, name: str) -> None:
-    iter_subjects = place.replica.state.iter_subjects
+async def wait_for_resource(controller: Controller, domain: str, collection: str, name: str) -> None:
+    iter_subjects = controller.replica.state.iter_subjects
     await until(lambda: f"{collection}/{name}" in iter_subjects(domain, collection), name)
 
 
@@ -77,10 +77,10 @@ async def add_node(tree: ControllerTree, name: str, machine: str, version: str =
     await until(lambda: region.replica.state.siblings(key), "the inventory")
 
 
-async def roll_out(place: Controller, domain: str, version: str) -> None:
+async def roll_out(controller: Controller, domain: str, version: str) -> None:
     spec = {"components": {"web": {"target_version": version}}, "strategy": {"needs_approval": True}}
     create = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="r", spec=spec)
-    await place.stub.CreatePolicy(create, **ADMIN)
+    await controller.stub.CreatePolicy(create, **ADMIN)
 
 
 async def carry(
@@ -104,14 +104,14 @@ async def test_bundle_contains_the_node_platform_and_later_only_the_changed_laye
     carried, summary = await carry(tree, "region", OURS)
     assert carried == payloads(first.platforms[1])
     assert set(await tree["region"].host.payloads.list_complete()) == carried, "fetched from above"
-    assert [(each.release, each.architecture) for each in summary.images] == [("web 1", "arm64")]
+    assert [(image.release, image.architecture) for image in summary.images] == [("web 1", "arm64")]
 
     await carry(tree, OURS, "region")
     await roll_out(tree["region"], "region", "2")
     carried, summary = await carry(tree, "region", OURS)
     *documents, _, changed = get_required_payloads(second.platforms[1])
     assert carried == {*documents, changed}
-    assert [each.release for each in summary.images] == ["web 2"]
+    assert [image.release for image in summary.images] == ["web 2"]
 
 
 async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(tree: ControllerTree) -> None:
@@ -141,7 +141,7 @@ async def test_export_includes_a_payload_whose_download_finishes_late(tmp_path: 
     stored, layer = Payloads(PayloadStore(tmp_path, 1 << 20), parent), sha256_digest(b"layer")
     choice = await select_payloads(stored, [layer], (), ())
     await stored.stop()
-    assert [each.digest for each in choice.included] == [layer]
+    assert [entry.digest for entry in choice.included] == [layer]
 
 
 async def test_image_layers_are_available_only_to_the_declaring_domain(tree: ControllerTree) -> None:

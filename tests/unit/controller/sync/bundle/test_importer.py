@@ -105,16 +105,16 @@ class Gap:
 async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
     """A federation whose root was rotated twice."""
     async with run_unlinked_federation(tmp_path) as federation:
-        top = await federation.start_root()
-        zone = federation.add(ZONE_CONTROL, ZONE, top.name)
-        await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
+        root = await federation.start_root()
+        zone = federation.add(ZONE_CONTROL, ZONE, root.name)
+        await root.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
         assert zone.config.parent is not None
-        parent = dataclasses.replace(zone.config.parent, public_key=top.signer.public_key.hex())
+        parent = dataclasses.replace(zone.config.parent, public_key=root.signer.public_key.hex())
         zone.config = dataclasses.replace(zone.config, parent=parent)
         roots = [federation.root, Ed25519Signer.generate(), Ed25519Signer.generate()]
-        chain = await federation.rotate_root(top, roots[1])
+        chain = await federation.rotate_root(root, roots[1])
         chain = [*chain, sign_succession(chain, chain[0].genesis_hash, roots[1], roots[2])]
-        yield Gap(tmp_path, federation, top, zone, roots, chain)
+        yield Gap(tmp_path, federation, root, zone, roots, chain)
 
 
 async def test_bundle_declares_the_root_chain_and_carries_its_records(gap: Gap) -> None:

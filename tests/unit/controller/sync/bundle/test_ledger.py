@@ -41,4 +41,4 @@ def test_only_a_newer_bundle_withdraws_acknowledgements(
     manifest.counter, manifest.create_time.seconds = counter, created_s
     ledger.record_import(manifest, {stream: 1}, 0)
 
-    assert [each.sequence for each in ledger.summarize("zone-control").held] == [expected]
+    assert [entry.sequence for entry in ledger.summarize("zone-control").held] == [expected]

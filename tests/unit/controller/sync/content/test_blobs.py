@@ -30,9 +30,9 @@ from tests.unit.controller.sync.blob_steps import (
 from tools.lab.waiting import until
 
 
-def get_path(place: Controller, digest: str) -> Path:
+def get_path(controller: Controller, digest: str) -> Path:
     name = digest.partition(":")[2]
-    return place.config.controller.data_dir / "values" / name[:2] / name
+    return controller.config.controller.data_dir / "values" / name[:2] / name
 
 
 async def test_event_is_acknowledged_after_its_chunks_arrive(pair: ControllerTree) -> None:
@@ -59,38 +59,38 @@ async def test_failed_chunk_transfer_is_retried_in_a_new_session(pair: Controlle
 
 
 async def test_chunk_of_a_deleted_node_is_requested_in_a_new_session(pair: ControllerTree) -> None:
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     with patch.object(blobs.BlobExchange, "_serve_chunks"):
         await zone.submit(partial(write_node, domain="zone", number=2))
         stream = await write_inventory(zone, "n2", b"one")
         await zone.write(Key("zone", "nodes/n2", EXISTENCE), EXISTENCE.message())
-        await top.clock.advance(seconds=30)
-        assert top.state.received(stream) == zone.state.received(stream)
-        await top.stop()
+        await root.clock.advance(seconds=30)
+        assert root.state.received(stream) == zone.state.received(stream)
+        await root.stop()
 
-    await top.start()
-    await top.clock.advance(seconds=65)
+    await root.start()
+    await root.clock.advance(seconds=65)
 
-    assert top.state.table.get_if_hot("zone", "nodes/n2") is None
+    assert root.state.table.get_if_hot("zone", "nodes/n2") is None
     assert acknowledged_sequence(zone, stream) == zone.state.received(stream)
-    assert await blob_store(top).get(sha256_digest(b"one")) == b"one"
+    assert await blob_store(root).get(sha256_digest(b"one")) == b"one"
 
 
 async def test_simultaneous_scans_do_not_add_up_in_one_loop_iteration(
     tree: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blobs, "SCAN_TURNS_PER_ITERATION", 1)
-    top = tree.add("global")
+    root = tree.add("global")
     zones = [tree.add(f"zone-{number}", "global") for number in range(4)]
     await tree.start()
     for zone in zones:
         await write_inventory(zone, f"{zone.domain}-node", b"one")
-    await top.clock.advance(seconds=30)
+    await root.clock.advance(seconds=30)
 
     reads_per_iteration = []
     with patch.object(blob_groups, "read_inventories", wraps=blob_groups.read_inventories) as read:
-        for driver in list(top.links.children.values()):
-            top.links.on_session_started(driver)
+        for driver in list(root.links.children.values()):
+            root.links.on_session_started(driver)
         for _ in range(20):
             await asyncio.sleep(0)
             reads_per_iteration.append(read.call_count)
@@ -113,17 +113,17 @@ async def test_event_whose_chunk_cannot_be_stored_is_acknowledged_once_space_is_
     pair: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blobs, "RETRY_S", 0.05)
-    zone, top = pair["zone"], pair["global"]
-    blocked = get_path(top, sha256_digest(b"blocked"))
+    zone, root = pair["zone"], pair["global"]
+    blocked = get_path(root, sha256_digest(b"blocked"))
     blocked.parent.parent.mkdir(parents=True, exist_ok=True)
     blocked.parent.write_text("a file where the store's directory should be")
     stream = await write_inventory(zone, "n1", b"free")
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the first acknowledgement")
     await write_inventory(zone, "n2", b"blocked")
     await write_inventory(zone, "n3", b"free")
-    await until(lambda: top.replica.state.received(stream) == 3, "the events above")
+    await until(lambda: root.replica.state.received(stream) == 3, "the events above")
     await zone.create_policy("zone", "later")
-    await until(lambda: top.knows("zone", "later"), "what comes later")
+    await until(lambda: root.knows("zone", "later"), "what comes later")
     assert acknowledged_sequence(zone, stream) == 1
     assert zone.links.parent is not None
     assert not zone.links.parent.session.is_in_sync
@@ -140,13 +140,13 @@ async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
 ) -> None:
     monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
     monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
-    zone, top = pair["zone"], pair["global"]
-    other = ManualFollower(top.host.blobs.additions)
+    zone, root = pair["zone"], pair["global"]
+    other = ManualFollower(root.host.blobs.additions)
     stream = await write_inventory(zone, "n1", b"one")
-    await until(get_path(top, sha256_digest(b"one")).exists, "the chunk")
+    await until(get_path(root, sha256_digest(b"one")).exists, "the chunk")
     await zone.create_policy("zone", "later")
-    await until(lambda: top.knows("zone", "later"), "what comes later")
-    await blob_store(top).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.
+    await until(lambda: root.knows("zone", "later"), "what comes later")
+    await blob_store(root).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.
     assert not acknowledged_sequence(zone, stream)
     await other.copy_all()
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the acknowledgement")
@@ -209,16 +209,16 @@ async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(
     pair: ControllerTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blobs, "RETRY_S", 0.05)
-    zone, top = pair["zone"], pair["global"]
+    zone, root = pair["zone"], pair["global"]
     limit = child_limit_pb2.ChildLimit(blob_bytes_per_day=4)
-    await write_domain_description(top, domain_pb2.DomainSpec(child_limits=[limit]))
+    await write_domain_description(root, domain_pb2.DomainSpec(child_limits=[limit]))
     stream = await write_inventory(zone, "n1", b"first")
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the first acknowledgement")
     await write_inventory(zone, "n2", b"second")
     await zone.create_policy("zone", "later")
-    await until(lambda: top.knows("zone", "later"), "what comes later")
+    await until(lambda: root.knows("zone", "later"), "what comes later")
     assert acknowledged_sequence(zone, stream) == 1
-    assert await blob_store(top).missing([sha256_digest(b"second")])
-    await write_domain_description(top, domain_pb2.DomainSpec())
+    assert await blob_store(root).missing([sha256_digest(b"second")])
+    await write_domain_description(root, domain_pb2.DomainSpec())
     await until(lambda: acknowledged_sequence(zone, stream) == 2, "the second acknowledgement")
-    assert await blob_store(top).get(sha256_digest(b"second")) == b"second"
+    assert await blob_store(root).get(sha256_digest(b"second")) == b"second"

@@ -31,7 +31,7 @@ async def upload(payloads: ReplicatedPayloads, data: bytes) -> str:
 async def test_index_lists_deletions_first(payloads: ReplicatedPayloads) -> None:
     digests = [await upload(payloads, data) for data in (b"one", b"two")]
     await payloads.delete(max(digests))
-    assert [each.kind for each in payloads.index()] == [CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD]
+    assert [entry.kind for entry in payloads.index()] == [CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD]
 
 
 async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(

@@ -11,7 +11,7 @@ from tests.support.builders.feeds import build_zip
 
 def fir_advisory(id_: str, day: int, *ecosystems: str, **fields: Any) -> bytes:
     """Returns a record about the package "fir" that was modified on a day of January 2024."""
-    entries = (osv_affected(each, "fir", "introduced=0 fixed=2") for each in ecosystems or ["PyPI"])
+    entries = (osv_affected(ecosystem, "fir", "introduced=0 fixed=2") for ecosystem in ecosystems or ["PyPI"])
     return osv_record(id_, *entries, modified=f"2024-01-{day:02}T00:00:00Z", **fields)
 
 
@@ -25,9 +25,9 @@ def pypi_archive(day: int, count: int, *more: bytes, size_bytes: int = 0) -> byt
 def feed_summary(feeds: Any) -> dict[str, tuple[int, int | None]]:
     """Returns the number of advisories and the day of each feed."""
     return {
-        each.ecosystem: (
-            each.advisory_count,
-            each.content_time.ToDatetime().day if each.HasField("content_time") else None,
+        feed.ecosystem: (
+            feed.advisory_count,
+            feed.content_time.ToDatetime().day if feed.HasField("content_time") else None,
         )
-        for each in feeds
+        for feed in feeds
     }

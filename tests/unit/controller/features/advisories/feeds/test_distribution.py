@@ -39,8 +39,8 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(distribution, "INTERVAL_S", 0.05)
 
 
-def feeds_at(place: Controller) -> Any:
-    return feed_summary(place.host.get(LiveFeeds).list_feeds())
+def feeds_at(controller: Controller) -> Any:
+    return feed_summary(controller.host.get(LiveFeeds).list_feeds())
 
 
 async def has(place: Controller, **feeds: Any) -> None:
@@ -56,10 +56,10 @@ async def run(zone: Controller, kind: str) -> None:
     await is_read(zone, kind)
 
 
-async def is_read(place: Controller, kind: str) -> None:
+async def is_read(controller: Controller, kind: str) -> None:
     async def found() -> Any:
         request = FindAffectedNodesRequest(purl=f"pkg:{kind}/fir")
-        return (await place.stub.FindAffectedNodes(request)).nodes
+        return (await controller.stub.FindAffectedNodes(request)).nodes
 
     await until(found, "the SBOM")
 
@@ -84,12 +84,12 @@ async def take(place: Controller, volume: bytes, **fields: Any) -> Any:
 async def carry(source: Controller, to: Controller, **fields: Any) -> int:
     """Returns the bytes of payloads."""
     (volume,) = await export(source, to, **fields)
-    return sum(each.size_bytes for each in (await take(to, volume)).payloads)
+    return sum(payload.size_bytes for payload in (await take(to, volume)).payloads)
 
 
 async def test_link_sends_needed_feeds_and_then_deltas(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+        root, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
         zone.config = replace(zone.config, uplink=LinkLimits(max_kib_per_s=100_000))
         await tree.start()
@@ -97,10 +97,10 @@ async def test_link_sends_needed_feeds_and_then_deltas(tmp_path: Path) -> None:
         await write_domain_description(zone, DomainSpec(restricted_data=["DATA_KIND_BLOBS"]))
         await run(zone, "pypi")
         assert not zone.host.get(LiveFeeds).store.path.exists()
-        await import_feed(top.stub, pypi_archive(1, 3, GO, size_bytes=50_000))
+        await import_feed(root.stub, pypi_archive(1, 3, GO, size_bytes=50_000))
         await has(zone, PyPI=(3, 1))
         await import_feed(zone.stub, fir_advisory("OWN", 9))
-        await import_feed(top.stub, pypi_archive(2, 4, size_bytes=50_000))
+        await import_feed(root.stub, pypi_archive(2, 4, size_bytes=50_000))
         await has(zone, PyPI=(5, 2))
         assert 0 < read_usage(zone.config.controller.data_dir).carried_bytes < 70_000
 
@@ -108,9 +108,9 @@ async def test_link_sends_needed_feeds_and_then_deltas(tmp_path: Path) -> None:
         await run(zone, "golang")
         await region.start()
         await has(zone, PyPI=(5, 2), Go=(1, 2))
-        assert feeds_at(top) == feeds_at(region) == {"PyPI": (4, 2), "Go": (1, 2)}
+        assert feeds_at(root) == feeds_at(region) == {"PyPI": (4, 2), "Go": (1, 2)}
 
-        for name in (top.name, "stranger"):
+        for name in (root.name, "stranger"):
             stub = feeds_pb2_grpc.FeedSyncServiceStub(region.channel_as(None))
             with pytest.raises(grpc.aio.AioRpcError, match="not a child or replica"):
                 await stub.FindFeedPacks(feeds_pb2.FindFeedPacksRequest(controller=name))
@@ -123,25 +123,25 @@ async def test_pack_respects_the_daily_quota_and_resumes_after_a_feed_change(
     monkeypatch.setattr(limited_link, "datetime", day)
     async with run_controller_tree(tmp_path) as tree:
         limits = LinkLimits(max_kib_per_s=200, max_mib_per_day=0.1)
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         zone.config = replace(zone.config, uplink=limits)
         await tree.start()
         await run(zone, "pypi")
-        await import_feed(top.stub, pypi_archive(1, 3, size_bytes=170_000))
+        await import_feed(root.stub, pypi_archive(1, 3, size_bytes=170_000))
         await until(lambda: "has been reached" in str(zone.host.get(LiveFeeds).postponed), "the limit")
         assert not feeds_at(zone)
-        await import_feed(top.stub, fir_advisory("NEW", 2))
+        await import_feed(root.stub, fir_advisory("NEW", 2))
         day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)
         await has(zone, PyPI=(4, 1))
 
 
 async def test_bundles_carry_feeds_and_recover_from_missed_packs(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+        root, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region", sync=SyncSection(mode="manual"))
         await tree.start()
         await until(lambda: zone.links.parent is None, "the end of the first session")
-        await import_feed(top.stub, pypi_archive(1, 3, GO, size_bytes=MIN_VOLUME_BYTES))
+        await import_feed(root.stub, pypi_archive(1, 3, GO, size_bytes=MIN_VOLUME_BYTES))
         await run(zone, "pypi")
         await import_feed(region.stub, GO)
         await carry(zone, region)
@@ -173,17 +173,17 @@ async def test_bundles_carry_feeds_and_recover_from_missed_packs(tmp_path: Path)
 
 async def test_child_gets_the_feeds_for_its_nodes_without_requesting_them(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         sibling = tree.add("sibling", "global")
         await tree.start()
         await run(zone, "pypi")
-        await is_read(top, "pypi")
+        await is_read(root, "pypi")
         await run(sibling, "golang")
-        await is_read(top, "golang")
+        await is_read(root, "golang")
         await zone.stop()
-        await import_feed(top.stub, pypi_archive(1, 3, GO))
-        (volume,) = await export(top, zone)
-        await top.stop()
+        await import_feed(root.stub, pypi_archive(1, 3, GO))
+        (volume,) = await export(root, zone)
+        await root.stop()
         await zone.start()
         await take(zone, volume)
         assert feeds_at(zone) == {"PyPI": (3, 1)}

@@ -52,8 +52,8 @@ class Store(store.FeedStore):
 def stores(tmp_path: Path) -> Iterator[list[Store]]:
     made = [Store(tmp_path / name) for name in "abc"]
     yield made
-    for each in made:
-        each.close()
+    for store in made:
+        store.close()
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def one(stores: list[Store]) -> Store:
 def test_unreadable_record_is_reported_and_does_not_affect_others(one: Store) -> None:
     future = osv_record("F", modified="2999-01-01T00:00:00Z")
     reply = one.add(pypi_archive(3, 2, b"{", future, fir_advisory("H", 9, "Hackage")))
-    assert [each.file for each in reply.unreadable] == ["2.json", "3.json"]
+    assert [entry.file for entry in reply.unreadable] == ["2.json", "3.json"]
     assert (reply.changed_count, reply.skipped_count, reply.feeds[0].unreadable_count) == (2, 1, 2)
     assert one.has == {"PyPI": (2, 3)}
 
@@ -91,7 +91,7 @@ def test_corrupt_archive_changes_nothing(one: Store) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "limits", "said"),
+    ("module", "limits", "expected_text"),
     [
         (archives, {"MAX_RATIO": 0, "MAX_ADVISORY_BYTES": 300}, "compression ratio exceeds"),
         (archives, {"MAX_DIRECTORY_BYTES": 200}, "too many records"),
@@ -99,11 +99,11 @@ def test_corrupt_archive_changes_nothing(one: Store) -> None:
     ],
 )
 def test_import_limits_are_enforced(
-    one: Store, monkeypatch: pytest.MonkeyPatch, module: Any, limits: Any, said: str
+    one: Store, monkeypatch: pytest.MonkeyPatch, module: Any, limits: Any, expected_text: str
 ) -> None:
     for name, value in limits.items():
         monkeypatch.setattr(module, name, value)
-    with pytest.raises((InvalidFeedFile, OSError), match=said):
+    with pytest.raises((InvalidFeedFile, OSError), match=expected_text):
         one.add(pypi_archive(1, 9))
     assert not one.has
 
@@ -184,10 +184,10 @@ def test_withdrawal_without_packages_is_stored_and_replicated(stores: list[Store
     for content in [pypi_archive(1, 1), build_zip([WITHDRAWAL, fir_advisory("B", 8)])][::order]:
         top.add(content)
         zone.take(top.pack_for(zone))
-    for each in (top, zone):
-        assert each.get(["P-0"])[0].is_withdrawn
-        assert [advisory.id for advisory in each.find_by_packages("PyPI", ["fir"])] == ["B"]
-        assert each.has == {"PyPI": (2, 8)}
+    for controller in (top, zone):
+        assert controller.get(["P-0"])[0].is_withdrawn
+        assert [advisory.id for advisory in controller.find_by_packages("PyPI", ["fir"])] == ["B"]
+        assert controller.has == {"PyPI": (2, 8)}
 
 
 def test_advisory_is_found_only_by_its_current_names(one: Store) -> None:
@@ -213,19 +213,19 @@ def test_pack_without_its_base_does_not_complete_a_feed(stores: list[Store]) -> 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store], seed: int) -> None:
-    chance, packs, newest = random.Random(seed), [], dict[str, int]()
+    rng, packs, newest = random.Random(seed), [], dict[str, int]()
     for step in range(40):
-        id_, day = f"A-{chance.randrange(12)}", chance.randint(1, 5)
+        id_, day = f"A-{rng.randrange(12)}", rng.randint(1, 5)
         newest[id_] = max(day, newest.get(id_, 0))
-        sender, other = chance.sample(stores, 2)
+        sender, other = rng.sample(stores, 2)
         sender.add(fir_advisory(id_, day, summary=str(step)))
         packs.append(sender.pack_for(other))
-        chance.choice(stores).take(chance.choice(packs[-4:]))
+        rng.choice(stores).take(rng.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
         other.take(sender.pack_for(other))
-    first, second, third = ((each.get(newest), compute_stamp(each.states().values())) for each in stores)
+    first, second, third = ((store.get(newest), compute_stamp(store.states().values())) for store in stores)
     assert first == second == third
-    assert {each.id: time.gmtime(each.modified_ms / 1000).tm_mday for each in first[0]} == newest
+    assert {advisory.id: time.gmtime(advisory.modified_ms / 1000).tm_mday for advisory in first[0]} == newest
 
 
 def test_a_corrupt_file_leaves_no_feeds(one: Store) -> None:

@@ -200,15 +200,15 @@ async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: C
     )
 
     found = await wait_for_items(root, 3, "on 2 nodes")
-    assert {each.title: each.node_count for each in found} == {
+    assert {item.title: item.node_count for item in found} == {
         "global has CVE-2026-1001 in web": 1,
         "global has CVE-2026-1001 on hosts": 1,
         "zone has CVE-2026-1001 in web": 2,
     }
-    assert {each.severity for each in found} == {attention_pb2.ATTENTION_SEVERITY_MEDIUM}
+    assert {item.severity for item in found} == {attention_pb2.ATTENTION_SEVERITY_MEDIUM}
     assert "create policy zone/fix-web " in found[2].next_step
     await create_exemption(root, 1001, "zone")
-    assert {each.domain for each in await wait_for_items(root, 2)} == {"global"}
+    assert {item.domain for item in await wait_for_items(root, 2)} == {"global"}
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
     await wait_for_items(root, 1, "on hosts")
 
@@ -263,7 +263,7 @@ async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pyt
         assert count_resolved_alerts(root, announced) == 0
         await wait_for_items(root, 0)
         assert count_resolved_alerts(root, announced) == 0
-    assert [each.id for each in await wait_for_items(root, 1)] == [announced[0].id]
+    assert [item.id for item in await wait_for_items(root, 1)] == [announced[0].id]
     await report_sbom(root, "host", sbom_of("2"), 2)
     await wait_for_items(root, 0)
     assert count_resolved_alerts(root, announced) == 1
@@ -300,8 +300,8 @@ async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     announced = await wait_for_items(root, 1)
     await root.stop()
-    for each in root.config.controller.data_dir.glob("advisories.sqlite*"):
-        each.unlink()
+    for path in root.config.controller.data_dir.glob("advisories.sqlite*"):
+        path.unlink()
     await root.start()
     await wait_for_items(root, 0)
     assert count_resolved_alerts(root, announced) == 0

@@ -59,7 +59,7 @@ async def plan(root: Controller, version: str) -> Any:
 
 async def changes(root: Controller, version: str) -> dict[str, list[str]]:
     found = (await plan(root, version)).vulnerability_changes
-    return {f"{each.nodes}: {describe_update(each)}": vulnerability_lines(each) for each in found}
+    return {f"{update.nodes}: {describe_update(update)}": vulnerability_lines(update) for update in found}
 
 
 def damage_feeds(root: Controller) -> None:
@@ -200,7 +200,7 @@ async def test_corrupt_store_still_finds_nodes_and_reports_no_fix(root: Controll
 
     async def found(domain: str = "global") -> list[str]:
         request = vulnerability_pb2.FindVulnerableNodesRequest(vulnerability="cve-2026-1001", domain=domain)
-        return [each.node for each in (await root.stub.FindVulnerableNodes(request)).nodes]
+        return [node.node for node in (await root.stub.FindVulnerableNodes(request)).nodes]
 
     await until(found, "the affected node")
     assert await changes(root, "2") == {"1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]}
@@ -217,11 +217,11 @@ async def test_severity_limit_applies_in_a_zone_that_never_ran_the_release(
     monkeypatch.setattr(releases, "FETCH_TIMEOUT_S", 60.0)
     monkeypatch.setattr(sboms, "FETCH_WAIT_S", 60.0)
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+        root, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await declare_releases(top, "1")
-        await import_advisories(top, lib_advisory(1001, "introduced=0"))
-        await set_severity_limit(top, "MEDIUM")
+        await declare_releases(root, "1")
+        await import_advisories(root, lib_advisory(1001, "introduced=0"))
+        await set_severity_limit(root, "MEDIUM")
         await until(lambda: effective_policy(zone.state, "zone").severity_limit, "the limit")
         await until(zone.host.links.feeds.in_use.is_set, "the news of a feed")
         await until(zone.session_up, "the session")
@@ -237,7 +237,7 @@ async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Contro
         return root.stub.UpdateArtifact(request)
 
     await declare_releases(root, "1", "2")
-    flawed, clean = [await upload_sbom(root, sbom_of(each)) for each in "12"]
+    flawed, clean = [await upload_sbom(root, sbom_of(version)) for version in "12"]
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     await set_severity_limit(root, "MEDIUM")
     for sbom in (None, clean):
@@ -288,6 +288,9 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root
         (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes
         own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
         has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
-        return [each.id for each in (*has, *change.introduced.worst)] == ["CVE-2026-1001", "CVE-2026-1002"]
+        return [vulnerability.id for vulnerability in (*has, *change.introduced.worst)] == [
+            "CVE-2026-1001",
+            "CVE-2026-1002",
+        ]
 
     await until(is_told, "what the node has, and what the release brings")

@@ -60,7 +60,7 @@ async def declare_releases(root: Controller, *versions: str, **spec: Any) -> Non
 async def report_running_version(
     root: Controller, node: str, version: str, domain: str = "global", **fields: Any
 ) -> None:
-    if not any(each == f"nodes/{node}" for each in root.state.iter_subjects(domain, "nodes")):
+    if not any(subject == f"nodes/{node}" for subject in root.state.iter_subjects(domain, "nodes")):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
     report = node_pb2.ActualState(
         components=[web_state(version, is_application=True, health="RUNTIME_HEALTH_OK", **fields)],

@@ -96,7 +96,7 @@ async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
         paged, token = [*paged, *page.vulnerabilities], page.next_page_token
     assert paged == list(whole.vulnerabilities)
     unimportant = await list_vulnerabilities(root, severity="VULNERABILITY_SEVERITY_UNIMPORTANT")
-    assert "CVE-2099-0004" in [each.id for each in unimportant.vulnerabilities]
+    assert "CVE-2099-0004" in [vulnerability.id for vulnerability in unimportant.vulnerabilities]
     assert len(unimportant.vulnerabilities) == unimportant.counts.unimportant
 
 
@@ -134,7 +134,7 @@ async def test_inconclusive_match_is_reported_as_unknown(root: Controller) -> No
     reply = await list_vulnerabilities(root)
     assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
     assert {"no current advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(reply).keys()
-    assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
+    assert [feed.HasField("content_time") for feed in reply.coverage.feeds] == [True, True, False]
 
 
 async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: Controller) -> None:
@@ -146,7 +146,7 @@ async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: 
         await report_components(root, node, web_state("1"))
     (found,) = (await list_vulnerabilities(root)).vulnerabilities
     assert (found.id, list(found.aliases), found.affected_nodes) == (CVE, ["GHSA-aaaa"], 3)
-    assert [(each.component, each.nodes) for each in found.findings] == [("web", 3), ("", 1)]
+    assert [(finding.component, finding.nodes) for finding in found.findings] == [("web", 3), ("", 1)]
     request = pb.FindVulnerableNodesRequest(vulnerability=CVE, page_size=1)
     request.page_token = (await root.stub.FindVulnerableNodes(request)).next_page_token
     (second,) = (await root.stub.FindVulnerableNodes(request)).nodes
@@ -171,10 +171,10 @@ async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: 
 
 async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_restart(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
-        await top.start()
-        await declare_release(top, "global", "1", sbom=await upload_sbom(top, VULNERABLE))
-        await declare_release(top, "global", "2")
+        root, zone = tree.add("global"), tree.add("zone", "global")
+        await root.start()
+        await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+        await declare_release(root, "global", "2")
         await zone.start()
         await until(lambda: len(list(zone.state.iter_subjects("global", "artifacts"))) == 2, "both")
         await until(zone.session_up, "the session")
@@ -190,7 +190,7 @@ async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_rest
         assert gaps_in(await of_release("2")) == {"no SBOM": 0}
         await add_node(zone, "a")
         await report_components(zone, "a", web_state("1"))
-        await top.stop()
+        await root.stop()
         await zone.stop()
         await zone.start()
         assert await get_exposures(zone) == {"a": "AFFECTED"}
@@ -234,19 +234,19 @@ async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Co
 
 
 async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path) -> None:
-    async with serve_sibling_domains(tmp_path) as top:
-        await top.stub.CreateDomain(
+    async with serve_sibling_domains(tmp_path) as root:
+        await root.stub.CreateDomain(
             domain_pb2.CreateDomainRequest(domain_id="other", spec={"parent": "global"}), **ADMIN
         )
-        await top.create_node("hidden", "other")
+        await root.create_node("hidden", "other")
         for domain, node, sbom in ((OURS, "own", FIXED), ("other", "hidden", OLD_JAVA)):
-            await top.host.blobs.put(digest := sha256_digest(sbom), sbom, domain)
+            await root.host.blobs.put(digest := sha256_digest(sbom), sbom, domain)
             blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(sbom))
             inventory = observation_pb2.Inventory(blobs=[blob])
-            await write(top, Key(domain, f"nodes/{node}", INVENTORY), inventory)
-        await import_advisories(top, LOG4SHELL, **ADMIN)
-        await top.idle()
-        stub, everything = top.stub, pb.ListVulnerabilitiesRequest()
+            await write(root, Key(domain, f"nodes/{node}", INVENTORY), inventory)
+        await import_advisories(root, LOG4SHELL, **ADMIN)
+        await root.idle()
+        stub, everything = root.stub, pb.ListVulnerabilitiesRequest()
         assert (await wait_for_complete_reply(stub.ListVulnerabilities, everything, **ADMIN)).counts.critical == 1
 
         reply = await stub.ListVulnerabilities(everything, **ALICE)

@@ -74,8 +74,8 @@ class World:
         return import_into(self.stores.feeds, path, NOW_MS).changed
 
     def add(self, *documents: list[SbomComponent]) -> None:
-        sboms = [Sbom("1.6", tuple(each), 0, 0, covers=frozenset("*")) for each in documents]
-        self.stores.sboms.add([(str(n), each) for n, each in enumerate(sboms, len(self.documents))])
+        sboms = [Sbom("1.6", tuple(document), 0, 0, covers=frozenset("*")) for document in documents]
+        self.stores.sboms.add([(str(n), sbom) for n, sbom in enumerate(sboms, len(self.documents))])
         self.documents += documents
 
     def scan(self, matches: Matches, pairs: list[tuple[int, int]]) -> VulnerabilityScan:
@@ -87,16 +87,16 @@ class World:
 
     def plainly(self, pairs: list[tuple[int, int]]) -> dict[Any, Any]:
         verdicts, rows = defaultdict[Any, list[Any]](list), defaultdict(set)
-        in_force = [each for each in self.advisories.values() if not each.is_withdrawn]
+        in_force = [advisory for advisory in self.advisories.values() if not advisory.is_withdrawn]
         for row, component in ((r, c) for r, document in pairs for c in self.documents[document]):
-            about = [each for each in in_force if package_key(component) in each.entries]
+            about = [advisory for advisory in in_force if package_key(component) in advisory.entries]
             for id_, names in vulnerability_names(about).items():
                 verdict = evaluate(self.advisories[id_], component)
                 for name in names if verdict.status is not MatchStatus.NOT_AFFECTED else ():
                     verdicts[name, component].append(verdict)
                     rows[name, component].add(row)
         return {
-            key: (*(max(each[field] for each in some) for field in range(3)), len(rows[key]))
+            key: (*(max(entry[field] for entry in some) for field in range(3)), len(rows[key]))
             for key, some in verdicts.items()
         }
 
@@ -107,46 +107,46 @@ def world(tmp_path: Path) -> Iterator[World]:
         yield World(MatchStores(feeds, sboms))
 
 
-def random_record(chance: random.Random, step: int) -> bytes:
+def random_record(rng: random.Random, step: int) -> bytes:
     entries = [
         osv_affected(
-            chance.choice(["PyPI", "PyPI", "Debian:12", "Debian:13"]),
-            chance.choice("abc"),
-            f"introduced={chance.choice('01')} {chance.choice(['fixed=2', 'fixed=4', ''])}",
+            rng.choice(["PyPI", "PyPI", "Debian:12", "Debian:13"]),
+            rng.choice("abc"),
+            f"introduced={rng.choice('01')} {rng.choice(['fixed=2', 'fixed=4', ''])}",
         )
-        for _ in range(chance.randint(1, 3))
+        for _ in range(rng.randint(1, 3))
     ]
-    others = chance.sample(["CVE-1", "CVE-2", "A-1", "A-2", "A-3"], chance.randrange(3))
-    fields: dict[str, Any] = {chance.choice(["aliases", "aliases", "upstream"]): others}
+    others = rng.sample(["CVE-1", "CVE-2", "A-1", "A-2", "A-3"], rng.randrange(3))
+    fields: dict[str, Any] = {rng.choice(["aliases", "aliases", "upstream"]): others}
     fields["modified"] = f"2026-01-01T00:{step:02}:00Z"
-    fields["database_specific"] = {"severity": chance.choice(["LOW", "HIGH", ""])}
-    if chance.random() < 0.2:
+    fields["database_specific"] = {"severity": rng.choice(["LOW", "HIGH", ""])}
+    if rng.random() < 0.2:
         fields["withdrawn"] = fields["modified"]
-    return osv_record(f"A-{chance.randrange(7)}", *entries, **fields)
+    return osv_record(f"A-{rng.randrange(7)}", *entries, **fields)
 
 
 @seeds(3, thorough=12)
 def test_incremental_results_equal_a_full_evaluation(world: World, seed: int) -> None:
-    chance, changed, compared = random.Random(seed), set[str](), 0
+    rng, changed, compared = random.Random(seed), set[str](), 0
     for step in range(50):
-        if step == 0 or chance.random() < 0.3:
-            world.add(chance.sample(CATALOGUE, 4))
+        if step == 0 or rng.random() < 0.3:
+            world.add(rng.sample(CATALOGUE, 4))
         else:
-            changed |= world.learn(random_record(chance, step))
-        if chance.random() < 0.3:
+            changed |= world.learn(random_record(rng, step))
+        if rng.random() < 0.3:
             world.matcher.update()  # A pass can read a change before it is told of it.
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             continue
         matches, changed = world.matcher.update(changed), set()
-        pairs = [(chance.randrange(4), chance.randrange(len(world.documents))) for _ in range(6)]
+        pairs = [(rng.randrange(4), rng.randrange(len(world.documents))) for _ in range(6)]
         scan = world.scan(matches, pairs)
         found = {
-            (matched.id, each.package): (*each.verdict[:3], scan.count_nodes([each]))
+            (matched.id, finding.package): (*finding.verdict[:3], scan.count_nodes([finding]))
             for matched in scan.vulnerabilities()
-            for each in scan.findings(matched)
+            for finding in scan.findings(matched)
         }
         assert found == world.plainly(pairs)
-        assert {each.id for each in scan.vulnerabilities()} == {name for name, _ in found}
+        assert {vulnerability.id for vulnerability in scan.vulnerabilities()} == {name for name, _ in found}
         fresh = Matcher(*world.stores).update()
         assert matches.vulnerabilities == fresh.vulnerabilities
         assert matches.modified_ms == fresh.modified_ms
@@ -185,9 +185,9 @@ def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
     end, store = SEGMENT_SIZE + 1500, world.stores.sboms
     world.add(*([pypi("a", str(d)) for d in (2, 7, 101, 8200) if n % d == 1] for n in range(end)))
     components, _ = store.components_after(0)
-    divisors = {id_: int(each.version) for id_, each in components.items() if each.package.name}
+    divisors = {id_: int(component.version) for id_, component in components.items() if component.package.name}
     for first in (0, 17, SEGMENT_SIZE, SEGMENT_SIZE + 5):
-        for ids in ([*divisors], *([each] for each in divisors)):
+        for ids in ([*divisors], *([divisor] for divisor in divisors)):
             expected = [any(n % divisors[i] == 1 for i in ids) for n in range(first, end)]
             assert documents_with(store, ids, first, end).tolist() == expected
     for numbers in ([], [0], [1], [8, 8201], [102], [8284, 3]):
@@ -218,7 +218,7 @@ def test_the_main_stream_does_not_overrule_the_advisory_of_an_update_stream(worl
         world.add([red_hat(f"3-{build}", "9.2")])
         matches = world.matcher.update()
     verdicts = matches.vulnerabilities["CVE-1"].verdicts
-    assert {matches.components[id_].version: each[:2] for id_, each in verdicts.items()} == {
+    assert {matches.components[id_].version: verdict[:2] for id_, verdict in verdicts.items()} == {
         "3-17.el9_2": (MatchStatus.AFFECTED, "3-18.el9_2"),
         "3-18.el9_2": (MatchStatus.UNKNOWN, ""),
         "3-16.el9": (MatchStatus.AFFECTED, "3-28.el9_4"),

@@ -60,8 +60,8 @@ def components() -> dict[str, SbomComponent]:
 @pytest.mark.parametrize("name", sorted(path.stem for path in CASES.glob("osv-*")))
 def test_case_has_the_expected_outcome_and_affects_nothing_else(name: str) -> None:
     advisory = read_advisory(read_case(name))
-    verdicts = {where: evaluate(advisory, each) for where, each in components().items()}
-    found = {where: each for where, each in verdicts.items() if each != NOT_AFFECTED}
+    verdicts = {where: evaluate(advisory, component) for where, component in components().items()}
+    found = {where: verdict for where, verdict in verdicts.items() if verdict != NOT_AFFECTED}
     assert found == OUTCOMES[name.removeprefix("osv-")]
 
 

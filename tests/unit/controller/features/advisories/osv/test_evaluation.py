@@ -118,7 +118,7 @@ def test_update_stream_build_is_evaluated_against_its_own_stream() -> None:
         osv_affected("Red Hat:rhel_eus:9.2::baseos", "oak", "introduced=0 fixed=0:3-18.el9_2"),
     )
     builds = ("17.el9_2", "18.el9_2", "27.el9")
-    answers = [answer(f"rpm/redhat/oak@3-{each}?distro=rhel-9.2", *entries) for each in builds]
+    answers = [answer(f"rpm/redhat/oak@3-{build}?distro=rhel-9.2", *entries) for build in builds]
     assert answers == ["0:3-18.el9_2", NO, "0:3-28.el9_4"]
 
 
@@ -129,7 +129,7 @@ def test_ubuntu_pro_fixes_apply_to_the_base_release_and_fips_is_separate() -> No
     fips = osv_affected("Ubuntu:Pro:FIPS-updates:22.04:LTS", "oak", "introduced=0")
     assert answer(purl.format("1-1"), unfixed, pro) == "1-1ubuntu0.1~esm1"
     assert answer(purl.format("1-1ubuntu0.1~esm1"), unfixed, pro, fips) == NO
-    assert [answer(purl.format(each), fips) for each in ("1-1", "1-1.Fips1")] == [NO, UNFIXED]
+    assert [answer(purl.format(version), fips) for version in ("1-1", "1-1.Fips1")] == [NO, UNFIXED]
 
 
 def test_advisory_for_a_layered_product_is_inconclusive() -> None:
@@ -141,5 +141,5 @@ def test_advisory_for_a_layered_product_is_inconclusive() -> None:
 def test_only_a_fix_of_the_same_module_series_is_certain() -> None:
     entry = osv_affected("AlmaLinux:9", "oak", "introduced=0 fixed=8.2.9-1.module_el9")
     builds = ("8.2.1-1.module_el9", "8.1.1-1.module_el9", "8.0.1-1.el9")
-    answers = [answer(f"rpm/almalinux/oak@{each}?distro=almalinux-9.4", entry) for each in builds]
+    answers = [answer(f"rpm/almalinux/oak@{build}?distro=almalinux-9.4", entry) for build in builds]
     assert answers == ["8.2.9-1.module_el9", UnknownReason.OTHER_STREAM, UnknownReason.OTHER_STREAM]

@@ -51,8 +51,8 @@ def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: An
 def suppresses(
     *documents: bytes | VexDocumentSpec, package: SbomComponent = JAR, product: Product = IMAGE, **signer: Any
 ) -> bool:
-    verdicts = [(SOURCE, verdict_on(each, **signer)) for each in documents]
-    assert all(each.status.signers for _, each in verdicts)
+    verdicts = [(SOURCE, verdict_on(document, **signer)) for document in documents]
+    assert all(verdict.status.signers for _, verdict in verdicts)
     ids = [CVE, "CVE-2099-0007", "GHSA-abcd"]
     return Suppressions(verdicts, (), NOW_MS).find("zone", ids, package, product) is not None
 
@@ -84,7 +84,11 @@ def test_statement_applies_only_to_its_product_and_vulnerability(
 def test_statement_about_one_platform_does_not_affect_another() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
     spec, document = gateway_artifact(platforms=platforms), openvex(OTHER_DIGEST)
-    assert [each for each in ("arm", "amd", "") if suppresses(document, product=release_product(spec, each))] == ["arm"]
+    assert [
+        architecture
+        for architecture in ("arm", "amd", "")
+        if suppresses(document, product=release_product(spec, architecture))
+    ] == ["arm"]
 
 
 def test_aliases_match_unless_the_statement_is_about_another_cve() -> None:
@@ -164,8 +168,8 @@ def test_signer_is_trusted_only_for_its_components() -> None:
 def test_signer_is_trusted_until_its_certificate_expires() -> None:
     authority, end_ms = FactoryCa(now_ms=NOW_MS), NOW_MS + DAY_MS
     ours, theirs = signed_vex(openvex(DIGEST)), signed_vex(openvex(DIGEST), STRANGER)
-    for each in (ours, theirs):
-        each.certificates.extend(der_chain(authority.issue("v", VENDOR.public_key(), until_ms=end_ms)))
+    for spec in (ours, theirs):
+        spec.certificates.extend(der_chain(authority.issue("v", VENDOR.public_key(), until_ms=end_ms)))
     root: Any = {"root_certificate_pem": authority.pem}
     assert suppresses(ours, **root)
     assert verdict_on(ours, **root).expire_ms == end_ms
@@ -199,10 +203,10 @@ def test_unusable_document_reports_a_reason(problem: str) -> None:
 def mutations(value: Any) -> Iterator[Any]:
     yield from (None, 1, "", [[]], {})
     if isinstance(value, dict):
-        yield from ({**value, key: each} for key in value for each in mutations(value[key]))
+        yield from ({**value, key: mutation} for key in value for mutation in mutations(value[key]))
     elif isinstance(value, list):
         for at, item in enumerate(value):
-            yield from ([*value[:at], each, *value[at + 1 :]] for each in mutations(item))
+            yield from ([*value[:at], mutation, *value[at + 1 :]] for mutation in mutations(item))
 
 
 @pytest.mark.parametrize("name", ["openvex-subcomponent", "cyclonedx-vex", "csaf-vex"])
@@ -228,7 +232,7 @@ def test_exemption_applies_regardless_of_vex_statements(fields: Any, covered: An
     affected = verdict_on(openvex(DIGEST, status="affected"))
     found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption_spec(**fields))])
     findings = ((JAR, IMAGE), (DEB, HOST))
-    assert [each[0] for each in findings if found.find("zone", [CVE], *each)] == covered
+    assert [finding[0] for finding in findings if found.find("zone", [CVE], *finding)] == covered
 
 
 @pytest.mark.parametrize(

@@ -58,44 +58,46 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield controller
 
 
-async def add_host(place: Controller, node: str, sbom: str = "image", domain: str = "") -> None:
-    document, domain = read_case(f"sbom-{sbom}"), domain or place.domain
-    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
-    await place.host.blobs.put(digest := sha256_digest(document), document, domain)
+async def add_host(controller: Controller, node: str, sbom: str = "image", domain: str = "") -> None:
+    document, domain = read_case(f"sbom-{sbom}"), domain or controller.domain
+    await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
+    await controller.host.blobs.put(digest := sha256_digest(document), document, domain)
     blob = observation_pb2.BlobRef(name="sbom", digest=digest, size_bytes=len(document))
-    await write_record(place, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob]))
+    await write_record(controller, Key(domain, f"nodes/{node}", INVENTORY), observation_pb2.Inventory(blobs=[blob]))
 
 
-async def learn(place: Controller, advisory: str = "maven-three-entries") -> None:
-    await place.host.get(LiveFeeds).import_file(CASES / f"osv-{advisory}.json")
+async def learn(controller: Controller, advisory: str = "maven-three-entries") -> None:
+    await controller.host.get(LiveFeeds).import_file(CASES / f"osv-{advisory}.json")
 
 
-async def declare(place: Controller, id_: str, spec: Any, domain: str = "global") -> Any:
+async def declare(controller: Controller, id_: str, spec: Any, domain: str = "global") -> Any:
     request = vex_pb2.CreateVexDocumentRequest(domain=domain, document_id=id_, spec=spec)
-    return (await place.stub.CreateVexDocument(request)).document
+    return (await controller.stub.CreateVexDocument(request)).document
 
 
-async def exempt(place: Controller, spec: Any, domain: str = "global", **call: Any) -> None:
+async def exempt(controller: Controller, spec: Any, domain: str = "global", **call: Any) -> None:
     request = vex_pb2.CreateExemptionRequest(domain=domain, exemption_id="e", spec=spec)
-    await place.stub.CreateExemption(request, **call)
+    await controller.stub.CreateExemption(request, **call)
 
 
-async def wait_for_suppressed_nodes(place: Controller, of: int = 1, cve: str = CVE) -> set[str]:
+async def wait_for_suppressed_nodes(controller: Controller, of: int = 1, cve: str = CVE) -> set[str]:
     """Waits until `of` nodes have the vulnerability, and returns those in which it is suppressed."""
-    nodes = (await place.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
+    nodes = (await controller.stub.ListNodes(node_pb2.ListNodesRequest())).nodes
 
     async def exposures() -> Any:
         found: dict[str, int] = {}
         for node in nodes:
             request = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node=node.id, include_suppressed=True)
-            reply = await place.stub.ListNodeVulnerabilities(request)
+            reply = await controller.stub.ListNodeVulnerabilities(request)
             found.update((node.id, e.exposure) for e in reply.vulnerabilities if e.id == cve)
         return len(found) == of and found
 
     found = await until(exposures, f"{of} nodes with {cve}")
     hidden = {node for node in found if found[node] == artifact_pb2.EXPOSURE_SUPPRESSED}
-    affected = await place.stub.FindVulnerableNodes(vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=cve))
-    assert {each.node for each in affected.nodes} == found.keys() - hidden
+    affected = await controller.stub.FindVulnerableNodes(
+        vulnerability_pb2.FindVulnerableNodesRequest(vulnerability=cve)
+    )
+    assert {node.node for node in affected.nodes} == found.keys() - hidden
     return hidden
 
 
@@ -207,20 +209,20 @@ async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Con
 
 async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(tmp_path: Path) -> None:
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = await start_disconnected(tree)
+        root, zone = await start_disconnected(tree)
         await add_host(zone, "host")
         await learn(zone)
-        await verify_controller(top, vendor_signer())
-        await declare(top, "first", signed_vex(openvex(LOGGER)))
-        await transfer_bundle(top, zone)
+        await verify_controller(root, vendor_signer())
+        await declare(root, "first", signed_vex(openvex(LOGGER)))
+        await transfer_bundle(root, zone)
         assert await wait_for_suppressed_nodes(zone)
         correction = openvex(LOGGER, status="affected", timestamp="2021-01-01T00:00:00Z")
-        await declare(top, "correction", signed_vex(correction))
-        await transfer_bundle(top, zone)
+        await declare(root, "correction", signed_vex(correction))
+        await transfer_bundle(root, zone)
         assert not await wait_for_suppressed_nodes(zone)
-        await exempt(top, exemption_spec(3600))
-        await transfer_bundle(top, zone)
-        await top.stop()
+        await exempt(root, exemption_spec(3600))
+        await transfer_bundle(root, zone)
+        await root.stop()
         await zone.stop()
         await zone.start()
         assert await wait_for_suppressed_nodes(zone)
@@ -229,14 +231,14 @@ async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(t
 
 
 async def test_zone_user_can_create_and_view_exemptions_only_in_that_zone(tmp_path: Path) -> None:
-    async with serve_sibling_domains(tmp_path) as top:
+    async with serve_sibling_domains(tmp_path) as root:
         for domain in ("global", THEIRS):
-            code, *_ = await expect_rpc_error(exempt(top, exemption_spec(), domain, **ALICE))
+            code, *_ = await expect_rpc_error(exempt(root, exemption_spec(), domain, **ALICE))
             assert code == grpc.StatusCode.PERMISSION_DENIED
-        await exempt(top, exemption_spec(), THEIRS, **ADMIN)
-        await exempt(top, exemption_spec(), OURS, **ALICE)
-        reply = await top.stub.ListExemptions(vex_pb2.ListExemptionsRequest(), **ALICE)
-        assert [each.domain for each in reply.exemptions] == [OURS]
+        await exempt(root, exemption_spec(), THEIRS, **ADMIN)
+        await exempt(root, exemption_spec(), OURS, **ALICE)
+        reply = await root.stub.ListExemptions(vex_pb2.ListExemptionsRequest(), **ALICE)
+        assert [exemption.domain for exemption in reply.exemptions] == [OURS]
 
 
 async def test_invalid_declarations_are_rejected(root: Controller) -> None:
@@ -264,9 +266,9 @@ async def test_documents_per_domain_are_limited(root: Controller, monkeypatch: p
 
 async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_path: Path) -> None:
     async def run(line: str) -> str:
-        ran = await ctl(*shlex.split(line), "--server", root.address)
-        assert not ran.exit_code, ran.err
-        return ran.out + ran.err
+        result = await ctl(*shlex.split(line), "--server", root.address)
+        assert not result.exit_code, result.err
+        return result.out + result.err
 
     spec = signed_vex(openvex(DIGEST, "a name") + b" " * api.MAX_SPEC_BYTES)
     (tmp_path / "vex").write_bytes(spec.content)
@@ -355,10 +357,10 @@ async def test_large_vendor_document_is_accepted_and_replicated(tmp_path: Path) 
     spec.content = gzip.compress(spec.content)
     assert len(spec.content) > api.MAX_SPEC_BYTES // 2
     async with run_controller_tree(tmp_path) as tree:
-        top, zone = await start_disconnected(tree)
+        root, zone = await start_disconnected(tree)
         await add_host(zone, "host")
         await learn(zone)
-        await verify_controller(top, vendor_signer())
-        assert (await declare(top, "k3s", spec)).statement_count == 4001
-        await transfer_bundle(top, zone)
+        await verify_controller(root, vendor_signer())
+        assert (await declare(root, "k3s", spec)).statement_count == 4001
+        await transfer_bundle(root, zone)
         assert await wait_for_suppressed_nodes(zone)

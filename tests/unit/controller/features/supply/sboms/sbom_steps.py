@@ -39,12 +39,12 @@ def release_digest(version: str) -> str:
     return sha256_digest(version.encode())
 
 
-async def upload_sbom(place: Controller, document: bytes, domain: str = "") -> Any:
+async def upload_sbom(controller: Controller, document: bytes, domain: str = "") -> Any:
     request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
-    return (await place.stub.UploadSbom(iter([request]))).sbom
+    return (await controller.stub.UploadSbom(iter([request]))).sbom
 
 
-async def declare_release(place: Controller, domain: str, version: str, **spec: Any) -> None:
+async def declare_release(controller: Controller, domain: str, version: str, **spec: Any) -> None:
     """Declares a release of the component "web"."""
     spec = {"kind": "ARTIFACT_KIND_FILES", "digest": release_digest(version), **spec}
     request = artifact_pb2.CreateArtifactRequest(
@@ -52,17 +52,17 @@ async def declare_release(place: Controller, domain: str, version: str, **spec: 
         artifact_id=f"web-{version}",
         spec=artifact_pb2.ArtifactSpec(component="web", version=version, **spec),
     )
-    await place.stub.CreateArtifact(request)
+    await controller.stub.CreateArtifact(request)
 
 
-async def add_node(place: Controller, node: str, domain: str = "") -> None:
+async def add_node(controller: Controller, node: str, domain: str = "") -> None:
     """Adds a node whose host has no Java."""
-    domain = domain or place.domain
-    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
-    await place.host.blobs.put(sha256_digest(HOST), HOST, domain)
+    domain = domain or controller.domain
+    await controller.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node))
+    await controller.host.blobs.put(sha256_digest(HOST), HOST, domain)
     blob = observation_pb2.BlobRef(name="sbom", digest=sha256_digest(HOST), size_bytes=len(HOST))
     inventory = observation_pb2.Inventory(blobs=[blob])
-    await place.replica.journal().submit(
+    await controller.replica.journal().submit(
         lambda p: p.write(domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")
     )
 
@@ -72,23 +72,23 @@ def web_state(version: str, **fields: Any) -> node_pb2.ComponentState:
     return node_pb2.ComponentState(version=version, **fields)
 
 
-async def report_components(place: Controller, node: str, *components: node_pb2.ComponentState) -> None:
+async def report_components(controller: Controller, node: str, *components: node_pb2.ComponentState) -> None:
     report = node_pb2.ActualState(components=components)
-    await place.replica.journal().submit(
-        lambda p: p.write(place.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
+    await controller.replica.journal().submit(
+        lambda p: p.write(controller.domain, f"nodes/{node}", ACTUAL_STATE, report, principal=f"node:{node}")
     )
 
 
-async def wait_for_exposures(place: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
+async def wait_for_exposures(controller: Controller, **exposures: str) -> artifact_pb2.FindAffectedNodesResponse:
     """Waits until these nodes have these exposures, and all others are not affected."""
     request = artifact_pb2.FindAffectedNodesRequest(purl=LOG4J, version_range="[2.0,2.17.1)", include_unknown=True)
     expected = {n: artifact_pb2.Exposure.Value(f"EXPOSURE_{e}") for n, e in exposures.items()}
 
     async def matching() -> Any:
-        reply = await place.stub.FindAffectedNodes(request)
+        reply = await controller.stub.FindAffectedNodes(request)
         return reply if {n.node: n.exposure for n in reply.nodes} == expected else None
 
-    found: artifact_pb2.FindAffectedNodesResponse = await until(matching, f"{exposures} at {place.domain}")
+    found: artifact_pb2.FindAffectedNodesResponse = await until(matching, f"{exposures} at {controller.domain}")
     return found
 
 
@@ -101,7 +101,7 @@ async def transfer_bundle(source: Controller, to: Controller) -> bytes:
 
 async def start_disconnected(tree: Any) -> tuple[Controller, Controller]:
     """Starts a root, and a zone that connects only when it is told to."""
-    top, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
+    root, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
     await tree.start()
     await until(lambda: zone.links.parent is None, "the end of the first session")
-    return top, zone
+    return root, zone

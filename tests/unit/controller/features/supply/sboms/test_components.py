@@ -53,15 +53,15 @@ def test_source_packages_are_parsed_from_each_tools_format(
     component: dict[str, Any], source: str, source_version: str
 ) -> None:
     found = contents(component)
-    assert [each[2:4] for each in found.components] == [(source, source_version)]
+    assert [component[2:4] for component in found.components] == [(source, source_version)]
     assert found.without_sources == frozenset()
 
 
 def test_package_is_its_own_source_if_others_of_its_type_declare_one() -> None:
-    told = item("pkg:deb/debian/libssl3@3?upstream=openssl")
+    package = item("pkg:deb/debian/libssl3@3?upstream=openssl")
     bash = item("pkg:deb/debian/bash@5")
     musl = item("pkg:apk/alpine/musl@1.2")
-    found = contents(told, bash, musl)
+    found = contents(package, bash, musl)
     assert SbomComponent(Package("deb", "debian", "bash"), "5", "bash", "5") in found.components
     assert found.without_sources == {"apk"}
 
@@ -100,7 +100,7 @@ def test_document_level_compositions_determine_coverage(composition: dict[str, A
 def test_the_package_that_a_document_describes_is_one_of_its_components() -> None:
     root = {"type": "application", "name": "app", "purl": "pkg:npm/app@2"}
     found = contents(item("pkg:npm/a@1"), metadata={"component": root})
-    assert [each.package.name for each in found.components] == ["a", "app"]
+    assert [component.package.name for component in found.components] == ["a", "app"]
 
 
 def test_missing_package_url_or_version_is_flagged_as_uncertain() -> None:

@@ -58,10 +58,10 @@ def test_other_packages_default_to_the_release_of_the_only_operating_system(
         {"type": "library", "name": "a", "purl": purl},
         *({"type": "operating-system", "name": n, "version": v} for n, v in systems.items()),
     ]
-    assert [each.distro_release for each in read_contents({}, items).components] == [release]
+    assert [component.distro_release for component in read_contents({}, items).components] == [release]
 
 
 def test_a_release_belongs_to_its_major_release() -> None:
-    told = [matches_release(each, "9.4") for each in ("9.4", "9.40", "9.2", "8", "9", "")]
-    assert told == [True, False, False, False, None, None]
-    assert [matches_release(each, "9") for each in ("9", "9.4", "90")] == [True, True, False]
+    matches = [matches_release(version, "9.4") for version in ("9.4", "9.40", "9.2", "8", "9", "")]
+    assert matches == [True, False, False, False, None, None]
+    assert [matches_release(version, "9") for version in ("9", "9.4", "90")] == [True, True, False]

@@ -99,7 +99,7 @@ async def test_bundled_interpreter_is_found(root: Controller, tmp_path: Path, mo
         packages = LinuxHost(tmp_path).packages()
     await read(root, agents_document(packages))
 
-    versions = {each.name: each.version for each in packages.conda}
+    versions = {package.name: package.version for package in packages.conda}
     for name in ("python", "openssl"):
         assert await exposure(root, f"pkg:conda/{name}@{versions[name]}") == "AFFECTED"
         assert await exposure(root, f"pkg:conda/{name}") == "AFFECTED"
@@ -236,24 +236,26 @@ async def test_possible_package_match_is_unknown(root: Controller) -> None:
     assert await exposure(root, "pkg:deb/debian/curl", "<8") == "UNKNOWN_VERSION"
 
 
-@pytest.mark.parametrize(("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")])
-async def test_sbom_can_declare_its_own_completeness(root: Controller, aggregate: str, told: str) -> None:
+@pytest.mark.parametrize(
+    ("aggregate", "expected"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")]
+)
+async def test_sbom_can_declare_its_own_completeness(root: Controller, aggregate: str, expected: str) -> None:
     await read(root, scanner_sbom("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
-    assert await exposure(root, "pkg:npm/semver") == told
-    assert await exposure(root, "pkg:maven/a/b") == told
-    assert await exposure(root, "semver") == told
+    assert await exposure(root, "pkg:npm/semver") == expected
+    assert await exposure(root, "pkg:maven/a/b") == expected
+    assert await exposure(root, "semver") == expected
     assert await exposure(root, "pkg:npm/lodash") == "AFFECTED"
 
 
 @pytest.mark.parametrize(
-    ("version", "told"), [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")]
+    ("version", "expected"), [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")]
 )
 async def test_fix_in_one_distribution_release_does_not_apply_to_another(
-    root: Controller, version: str, told: str
+    root: Controller, version: str, expected: str
 ) -> None:
     await read(root, agents_document(DEBIAN_HOST, version))
     for purl in ("pkg:deb/debian/glibc?distro=debian-12", "pkg:deb/debian/glibc?arch=source&distro=bookworm"):
-        assert await exposure(root, purl, "<2.36-9+deb12u5") == told
+        assert await exposure(root, purl, "<2.36-9+deb12u5") == expected
         assert await exposure(root, purl, "<2.36-9+deb12u4") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
 

@@ -41,7 +41,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
 
 @seeds(2, thorough=30)
 async def test_random_changes_and_restarts_match_a_per_node_model(tree: ControllerTree, seed: int) -> None:
-    chance, root = random.Random(seed), tree.add("global")
+    rng, root = random.Random(seed), tree.add("global")
     await tree.start()
     await root.host.blobs.put(sha256_digest(AFFECTED), AFFECTED, "global")
     for version, document in (("1", AFFECTED), ("2", FIXED)):
@@ -52,11 +52,11 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Controll
     unknown = {b"": "UNKNOWN_NO_SBOM", LATE: "UNKNOWN_NOT_READ"}
 
     for step in range(8):
-        for node in chance.choices(NODES, k=3):
-            versions[node] = chance.choice(["", "1", "2", "2"])
+        for node in rng.choices(NODES, k=3):
+            versions[node] = rng.choice(["", "1", "2", "2"])
             await report_components(root, node, *map(web_state, filter(None, [versions[node]])))
-        for node in chance.choices(NODES, k=4):
-            hosts[node] = chance.choice([HOST, AFFECTED, LATE, b""])
+        for node in rng.choices(NODES, k=4):
+            hosts[node] = rng.choice([HOST, AFFECTED, LATE, b""])
             inventory = INVENTORY.message(observe_time={"seconds": 1 + NODES.index(node)})
             if hosts[node]:
                 inventory.blobs.add(name="sbom", digest=sha256_digest(hosts[node]))
@@ -64,7 +64,7 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Controll
         if step == 4:
             await root.host.blobs.put(sha256_digest(LATE), LATE, "global")
             del unknown[LATE]
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             await root.stop()
             await root.start()
         await root.clock.advance(seconds=5)

@@ -68,7 +68,7 @@ async def test_release_package_is_found_by_measured_digest(root: Controller) -> 
     assert reply.counts == artifact_pb2.ExposureCounts(
         nodes=9, affected=2, not_affected=2, unknown_not_measured=2, unknown_no_sbom=3
     )
-    old = next(each for each in reply.nodes if each.node == "old")
+    old = next(node for node in reply.nodes if node.node == "old")
     assert list(old.components) == [
         artifact_pb2.ComponentExposure(exposure="EXPOSURE_NOT_AFFECTED", sbom_digest=sha256_digest(HOST)),
         artifact_pb2.ComponentExposure(
@@ -83,7 +83,7 @@ async def test_release_package_is_found_by_measured_digest(root: Controller) -> 
 
 
 async def test_each_platform_has_its_own_sbom(root: Controller) -> None:
-    files = {each: release_digest(each) for each in ("amd64", "arm64")}
+    files = {architecture: release_digest(architecture) for architecture in ("amd64", "arm64")}
     platforms: Any = [{"platform": {"architecture": a}, "digest": d} for a, d in files.items()]
     platforms[1]["sbom"] = await upload_sbom(root, VULNERABLE)
     digest = sha256_digest(platform_list(files.items()).encode())
@@ -130,7 +130,7 @@ async def test_lineage_includes_and_compares_releases(root: Controller, monkeypa
 
     async def recorded(*components: node_pb2.ComponentState) -> None:
         async def is_newest() -> bool:
-            newest = [each.software_version for each in (await ask()).releases[:1]]
+            newest = [release.software_version for release in (await ask()).releases[:1]]
             return newest == [components[0].version]
 
         await report_components(root, "n", *components)

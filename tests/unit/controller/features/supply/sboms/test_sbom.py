@@ -31,9 +31,9 @@ def document(*components: dict[str, Any], **more: Any) -> bytes:
 
 
 def reason(data: bytes) -> str:
-    with pytest.raises(BadDocument) as caught:
+    with pytest.raises(BadDocument) as exc_info:
         read_sbom(data)
-    return caught.value.reason
+    return exc_info.value.reason
 
 
 @pytest.mark.parametrize(("writer", "version"), [(JsonV1Dot5, "1.5"), (JsonV1Dot6, "1.6")])
@@ -59,7 +59,7 @@ def test_nested_components_are_included_and_unidentified_ones_are_reported() -> 
 
     found = read_sbom(document(component("a", components=[inner]), unnamed, unversioned))
 
-    assert [each.package.name for each in found.components] == ["a", "b"]
+    assert [component.package.name for component in found.components] == ["a", "b"]
     assert (found.component_count, found.unidentified_count) == (4, 2)
 
 

@@ -21,7 +21,7 @@ BASH = Package("deb", "debian", "bash")
 
 
 def sbom(*components: tuple[Package, str]) -> Sbom:
-    held = tuple(sorted(SbomComponent(*each) for each in components))
+    held = tuple(sorted(SbomComponent(*component) for component in components))
     return Sbom("1.6", held, len(held), 0)
 
 
@@ -97,20 +97,20 @@ def test_index_matches_a_scan_across_segments_and_batches(store: SbomStore, monk
     monkeypatch.setattr(tables, "SEGMENT_SIZE", 64)
     monkeypatch.setattr(tables, "BITMAP_BYTES", 8)
     monkeypatch.setattr(tables, "MAX_LIST_MEMBERS", 3)
-    chance = random.Random(5)
+    rng = random.Random(5)
     packages = [Package("deb", "debian", f"p{n}") for n in range(5)]
-    documents = [sbom(*{(chance.choice(packages), str(chance.randrange(4))) for _ in range(4)}) for _ in range(300)]
-    numbered = [(f"d{n}", each) for n, each in enumerate(documents)]
+    documents = [sbom(*{(rng.choice(packages), str(rng.randrange(4))) for _ in range(4)}) for _ in range(300)]
+    numbered = [(f"d{n}", document) for n, document in enumerate(documents)]
     while numbered:
-        lot = chance.randint(1, 50)
+        lot = rng.randint(1, 50)
         store.add(numbered[:lot])
         numbered = numbered[lot:]
     for package in packages:
         for bound in range(5):
             scanned = [
                 n
-                for n, each in enumerate(documents)
-                if any(c.package == package and int(c.version) < bound for c in each.components)
+                for n, document in enumerate(documents)
+                if any(c.package == package and int(c.version) < bound for c in document.components)
             ]
             assert affected_rows(store, f"<{bound}", package) == scanned
 
@@ -154,12 +154,14 @@ def test_index_falls_back_to_memory_on_a_read_only_disk(tmp_path: Path, monkeypa
 
 def test_documents_are_found_by_source_package(store: SbomStore) -> None:
     libssl = Package("deb", "debian", "libssl3")
-    told = SbomComponent(libssl, "3.0.9+b1", "openssl", "3.0.9")
-    store.add([("a", Sbom("1.6", (told,), 1, 0, covers=frozenset({"deb"})))])
+    package = SbomComponent(libssl, "3.0.9+b1", "openssl", "3.0.9")
+    store.add([("a", Sbom("1.6", (package,), 1, 0, covers=frozenset({"deb"})))])
     for qualifiers in ("", "?arch=source"):
         found = find(store, OPENSSL, "<=3.0.9", qualifiers)
         assert found.affected.tolist() == [True]
-        assert [(each.purl, each.is_in(0)) for each in found.versions] == [("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)]
+        assert [(version.purl, version.is_in(0)) for version in found.versions] == [
+            ("pkg:deb/debian/libssl3@3.0.9%2Bb1", True)
+        ]
     assert not find(store, libssl, "", "?arch=source").affected.any()
 
 

@@ -89,9 +89,9 @@ def test_ranges_follow_the_semantics_of_their_package_type(scheme: str, text: st
     ],
 )
 def test_untranslatable_range_is_rejected_with_the_error_position(scheme: str, text: str, place: str) -> None:
-    with pytest.raises(InvalidRange) as caught:
+    with pytest.raises(InvalidRange) as exc_info:
         parse_range(text, SCHEMES[scheme])
-    assert place in str(caught.value)
+    assert place in str(exc_info.value)
 
 
 @pytest.mark.parametrize(
@@ -123,9 +123,9 @@ def test_constraints_follow_the_vers_specification(text: str, inside: str, outsi
     ],
 )
 def test_invalid_vers_constraints_are_rejected_with_the_error_position(text: str, place: str) -> None:
-    with pytest.raises(InvalidRange) as caught:
+    with pytest.raises(InvalidRange) as exc_info:
         parse_constraints(text, SCHEMES["deb"])
-    assert place in str(caught.value)
+    assert place in str(exc_info.value)
 
 
 @pytest.mark.parametrize(
