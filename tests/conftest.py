@@ -83,7 +83,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Has the collector look at what tests leave, and at nothing else, and rarely."""
+    """Makes garbage collection rare, and limits it to the objects that tests create."""
     gc.freeze()
     gc.set_threshold(20_000)
     gc.enable()
@@ -202,7 +202,7 @@ def buf_binary() -> Path:
 
 @pytest.fixture(scope="session")
 def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """A registry of images without logins. Tests share it, so each takes a repository of its own."""
+    """An image registry without authentication. Tests share it, so each must use its own repository."""
     directory = tmp_path_factory.mktemp("registry")
     starter = ProcessStarter(directory)
     try:
@@ -236,7 +236,7 @@ def start_process(tmp_path: Path) -> Iterator[ProcessStarter]:
 
 @pytest.fixture(scope="session")
 def certificate_tree(tmp_path_factory: pytest.TempPathFactory) -> CertificateTree:
-    """Authorities of a small federation, which issue certificates."""
+    """The CAs of a small federation."""
     return CertificateTree(tmp_path_factory.mktemp("certificates"))
 
 

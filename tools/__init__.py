@@ -1,1 +1,1 @@
-"""What developers run, and nothing ships: the lab, the demo, benchmarks and generators."""
+"""Developer tools, which are not shipped: the lab, the demo, benchmarks and generators."""

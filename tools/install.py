@@ -135,7 +135,7 @@ def version_of(program: Path) -> str:
 
 
 def place(source: Path, name: str, directory: Path = BIN, *, link: bool = False) -> None:
-    """Moves a file into `.tools/bin` or another directory atomically, so that nobody sees half of it."""
+    """Moves a file atomically into `.tools/bin` or another directory."""
     unfinished = directory / f".{name}.partial"
     unfinished.unlink(missing_ok=True)
     if link:

@@ -52,7 +52,7 @@ async def trim_to(log: ArchivedLog, lease: LeadershipLease, offset: int) -> None
 
 
 async def assert_all_readable(log: ArchivedLog, commits: list[CommitAt] = NUMBERED) -> None:
-    """Every way of reading tells the same as if nothing had been moved."""
+    """Asserts that every read method returns the same commits as before archiving."""
     assert await read_all(log, MAX_COMMIT_BYTES) == commits
     assert await read_all(log, 1) == commits
     running = bytes(32)

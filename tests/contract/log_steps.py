@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 from controller.eventlog.port import CommitAt, Head, Leadership, Log, StoredLog
 
-#: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
+#: A lease is renewed after a third of its TTL, so this one survives a 3 s stall of the test.
 TTL_S = 6.0
 PATIENCE_S = 60.0
 
@@ -31,7 +31,7 @@ async def read_all(log: Log, max_bytes: int) -> list[CommitAt]:
 
 
 async def follow_until(log: Log, first_offset: int, end: int) -> list[CommitAt]:
-    """All that follow yields from `first_offset` up to, and without, `end`."""
+    """Collects the commits that `follow` yields from `first_offset` up to `end` (exclusive)."""
     seen: list[CommitAt] = []
     async with aclosing(log.follow(first_offset)) as tail:
         async for commits in tail:

@@ -34,7 +34,7 @@ async def in_use(log: StoredLog) -> int:
 
 
 async def until_in_use(log: StoredLog, fits: Callable[[int], bool]) -> int:
-    """Waits until that much is in use: a store may tell a size of some moments ago."""
+    """Waits for the expected disk usage, because a store may report a stale size."""
     deadline_s = time.monotonic() + PATIENCE_S
     while not fits(found := await in_use(log)):
         assert time.monotonic() < deadline_s, f"{found} bytes are in use"

@@ -15,7 +15,7 @@ REASON = "the health check timed out"
 
 
 def add_node_with_failed_update(fleet: Fleet) -> None:
-    """Adds the node n1, and plays the part of its updater service, which fleet tests cannot run."""
+    """Adds the node n1 and simulates its updater service, which fleet tests cannot run."""
     with patch.object(Components, "run") as run:
         fleet.add_node("n1")
     _, on_change, on_finished = run.call_args.args

@@ -80,7 +80,7 @@ def count_incarnations(at: Controller) -> int:
 
 
 def open_conflicts(at: Controller) -> list[conflict_pb2.Conflict]:
-    """Returns the conflicts that nobody has resolved."""
+    """Returns the unresolved conflicts."""
     request = conflict_pb2.ListConflictsRequest(states=[conflict_pb2.CONFLICT_STATE_OPEN])
     return list(at.api.ListConflicts(request).conflicts)
 

@@ -37,10 +37,10 @@ ACCEPTED = "ACCEPTED"
 #: Result for input that means the same as the original.
 IDENTICAL = "identical"
 
-#: Valid inputs at the start, to measure the baseline, and to notice a target that refuses everything.
+#: Valid inputs at the start, to measure the baseline, and to notice a target that rejects everything.
 GENUINE = 20
 
-#: Maximum increase of the receiver's memory in MiB, for records of refused input and memory that the allocator keeps.
+#: Maximum increase of the receiver's memory in MiB, for records of rejected input and memory that the allocator keeps.
 MAX_GROWTH_MIB = 64
 
 
@@ -58,7 +58,7 @@ class Target(Protocol):
         """Returns whether the data means the same as the original, without using the target's own code."""
 
     def take(self, data: bytes) -> str:
-        """Sends the data. Returns the reason for its refusal, or `ACCEPTED`. Any exception counts as a crash."""
+        """Sends the data. Returns the rejection reason, or `ACCEPTED`. Any exception counts as a crash."""
 
     def is_genuine(self, original: bytes) -> bool:
         """Returns whether valid input is accepted. It has no effect."""
@@ -93,7 +93,7 @@ KINDS: Mapping[str, Kind] = {
 
 
 class AttackSucceeded(AssertionError):
-    """A case did harm. The message says which, and where its bytes are stored."""
+    """A hostile input harmed its target. The message names the case and the file that holds its bytes."""
 
 
 @dataclass(slots=True)
@@ -163,9 +163,7 @@ def attack(name: str, target: Target, seed: int, count: int) -> AttackReport:
 
 
 def _judged_genuine(name: str, target: Target) -> float:
-    """Returns the seconds that a valid input takes. Raises `AttackSucceeded` if one is refused, because then refusals prove
-    nothing.
-    """
+    """Returns the seconds that a valid input takes. Raises `AttackSucceeded` if the target rejects valid input."""
     began_s = time.perf_counter()
     for number in range(GENUINE):
         if not target.is_genuine(target.originals[number % len(target.originals)]):
@@ -183,7 +181,7 @@ def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
 
 @contextmanager
 def _blamed(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
-    """Stores the bytes of a case that did harm, and raises `AttackSucceeded`."""
+    """Saves the input of a successful attack, and raises `AttackSucceeded`."""
     try:
         yield
     except Exception as error:  # any exception is what is looked for

@@ -31,7 +31,7 @@ from tools.lab.stubs import Stub
 
 PIECE_BYTES = 1024 * 1024
 
-#: Statuses that mean a failure of the server, not a refusal.
+#: Statuses that mean a failure of the server, not a rejection.
 FAILED = frozenset({grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE})
 
 #: Decompressed size of a bundle that is a few kilobytes long.
@@ -60,7 +60,7 @@ class Bundles:
         self._nodes = Stub(channel)
 
     def crafted(self) -> Iterator[bytes]:
-        """Returns files with a valid signature, of the exporter or somebody else, and invalid content."""
+        """Returns bundles with invalid content, validly signed by the exporter or by another key."""
         genuine = self.originals[0]
         manifest, segments = _manifest_of(genuine), _segments_of(genuine)
         stranger = Ed25519Signer.generate()
@@ -133,7 +133,7 @@ class Bundles:
 
 
 def _reason_of(error: grpc.RpcError) -> str:
-    """Returns the reason for which a call was refused. Raises the error if the server failed."""
+    """Returns a call's rejection reason. Raises the error if the server failed."""
     if error.code() in FAILED:
         raise error
     status = rpc_status.from_call(cast(grpc.Call, error))

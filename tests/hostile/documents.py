@@ -172,7 +172,7 @@ class _Sboms(_Evidence):
         return data == original
 
     def take(self, data: bytes) -> str:
-        """A valid document is refused because of its digest, an invalid one for its own reason."""
+        """A valid document is rejected because of its digest, an invalid one for its own reason."""
         outcome = self._outcome(self._judged(self._envelopes, data))
         try:
             read_sbom(data)
@@ -202,7 +202,7 @@ def _nested(levels: int) -> dict[str, Any]:
 
 
 class _Issued(InProcess):
-    """The authorities of a fleet, and the certificate of a zone's controller."""
+    """A fleet's CAs and a zone controller's certificate."""
 
     def __init__(self) -> None:
         self._root = _founded()

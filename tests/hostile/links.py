@@ -40,7 +40,7 @@ _VERIFIER = Ed25519Verifier()
 #: The bound key of the node's agent.
 PUBLIC_KEY = _KEY.public_key
 
-#: Maximum number of inserted bytes. The transport refuses larger frames before the controller sees them.
+#: Maximum number of inserted bytes. The transport rejects larger frames before the controller sees them.
 MAX_INSERTED = 256
 
 
@@ -75,7 +75,7 @@ def mutations(count: int, seed: int) -> Iterator[Case]:
 
 
 def evaluate(case: Case) -> str:
-    """Returns why the controller's checks refuse a frame, or "ACCEPTED". Never raises."""
+    """Returns why the controller's checks reject a frame, or "ACCEPTED". Never raises."""
     try:
         if case.kind == "deposit":
             return _judge_deposit(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
@@ -196,7 +196,7 @@ def _noise(data: bytes, rng: random.Random) -> bytes:
 _BYTE_MUTATIONS = {"flip": _flip, "cut": _cut, "drop": _drop, "insert": _insert, "repeat": _repeat, "noise": _noise}
 
 
-# Forged chunks by somebody who knows the protocol but has no key. The hash chain is recomputed.
+# Chunks forged by an attacker who knows the protocol but has no key. The hash chain is recomputed.
 
 
 def _reorder(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:

@@ -18,7 +18,7 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.hostile import links
 from tests.hostile.in_process import InProcess, target_factory
 
-#: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by somebody who knows
+#: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by an attacker who knows
 #: the protocol but has no key. Damaged bytes mostly make the whole stream invalid.
 CRAFTED = 1_600
 

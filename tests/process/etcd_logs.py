@@ -15,7 +15,7 @@ from controller.eventlog.port import CommitAt, Log
 
 NONCE = bytes(range(16))
 PREFIX = "/souverix/zone-a1"
-#: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
+#: A lease is renewed after a third of its TTL, so this one survives a 3 s stall of the test.
 TTL_S = 6.0
 PATIENCE_S = 60.0
 POLL_S = 0.005

@@ -1,4 +1,4 @@
-"""A controller that somebody has taken over. It takes the controller's arguments.
+"""A compromised controller, which accepts the same arguments as the real one.
 
 While the file `lie` beside its settings exists, it sends nodes the desired state in that file, whatever is declared.
 """

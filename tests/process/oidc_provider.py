@@ -28,20 +28,20 @@ FIELD = '<input type=hidden name="{}" value="{}">'
 class OidcProvider:
     """The provider. Use it as a context manager. Its page for signing in asks only for the name."""
 
-    #: The only address to which it sends people back.
+    #: The only allowed redirect URL.
     redirect_url: str
-    #: Groups of each person.
+    #: Groups of each user.
     people: Mapping[str, list[str]]
     keys: tokens.Provider = field(default_factory=tokens.Provider)
-    #: How long its tokens are valid.
+    #: The token lifetime.
     life_s: int = 600
-    #: Who gets no refresh tokens.
+    #: The users who get no refresh tokens.
     not_renewed: Collection[str] = ()
     #: Set to give tokens of another sign-in.
     nonce: str = ""
     #: Absent: it serves without TLS.
     tls: ssl.SSLContext | None = None
-    #: What codes and refresh tokens are for. Each is accepted once.
+    #: The grants behind authorization codes and refresh tokens, which are single-use.
     _granted: dict[str, dict[str, str]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -101,7 +101,7 @@ class OidcProvider:
         }
 
     def sign_in(self, query: Mapping[str, str]) -> str:
-        """Returns where the person is sent back."""
+        """Returns the URL to which the user is redirected."""
         assert query["response_type"] == "code"
         assert query["client_id"] == CLIENT
         assert query["redirect_uri"] == self.redirect_url
@@ -112,7 +112,7 @@ class OidcProvider:
         return f"{self.redirect_url}?{urlencode(back | {'state': query['state']})}"
 
     def issue(self, form: Mapping[str, str], authorization: str) -> dict[str, Any] | None:
-        """Returns tokens, or None if the request is refused."""
+        """Returns tokens, or None if the request is rejected."""
         client, _, secret = b64decode(authorization.removeprefix("Basic ")).decode().partition(":")
         grant = self._granted.pop(form.get("code") or form.get("refresh_token", ""), None)
         if grant is None or (client, secret) != (CLIENT, "the%20console%27s%20own"):

@@ -9,7 +9,7 @@ import grpc
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 
-#: What a client meets while the log or the leader changes, and answers by asking again.
+#: The status codes that a client retries during a log outage or a failover.
 RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 

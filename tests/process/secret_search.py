@@ -18,7 +18,7 @@ _GZIP_MEMBER = bytes.fromhex("1f8b08")
 
 
 def files_leaking(directory: Path, text: str) -> set[str]:
-    """The files below a directory that contain a text or something from which it can be guessed."""
+    """Returns the files in a directory tree that contain a secret, in any form that `leaks` detects."""
     found = set()
     # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
     paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
@@ -31,9 +31,9 @@ def files_leaking(directory: Path, text: str) -> set[str]:
 
 
 def leaks(data: bytes, text: str) -> bool:
-    """Whether data contains a text, or its base64 or SHA-256, also in compressed parts."""
+    """Returns whether data contains a secret, its base64 encoding or its SHA-256, including in compressed parts."""
     wanted = [text.encode(), text.encode().hex().encode()]
-    # In base64, a text has one of three forms, depending on what is before it.
+    # A string has three possible base64 encodings, depending on its offset.
     for before in range(3):
         form = base64.b64encode(bytes(before) + text.encode())
         wanted.append(form[4 if before else 0 : -4])

@@ -20,7 +20,7 @@ _true_ns = time.time_ns
 
 
 def bend(ahead_s: Path) -> None:
-    """Makes all modules that are imported from now on see a time that is ahead."""
+    """Skews the wall clock for all modules that are imported afterwards."""
 
     def time_ns() -> int:
         return _true_ns() + int(ahead_s.read_text()) * 1_000_000_000

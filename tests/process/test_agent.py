@@ -45,7 +45,7 @@ from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 TOP = "region-a"
 #: Its controller has two replicas.
 ZONE = "edge-zone-a1"
-#: Its controller takes only nodes that it knows.
+#: This zone's controller accepts only registered nodes.
 STRICT_ZONE = "edge-zone-a2"
 NODE = "host-1"
 
@@ -71,17 +71,17 @@ class Fleet:
 
     @property
     def event_socket(self) -> Path:
-        """Where programs tell events to the agent of `NODE`."""
+        """The socket on which the agent of `NODE` receives local events."""
         return self.federation.directory / "events.sock"
 
     def observe(self, event_type: str, program: str) -> subprocess.CompletedProcess[str]:
-        """Tells an event as a script does."""
+        """Submits a local event, as a script would."""
         command = [sys.executable, "-m", "souverix.node.main", "observe", event_type]
         options = ["--program", program, "--socket", str(self.event_socket)]
         return forked_programs.run([*command, *options])
 
     def events(self) -> list[observation_pb2.LocalEvent]:
-        """What the node told, as the top knows it, oldest first."""
+        """Returns the node's local events at the root, oldest first."""
         request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
         found = self.top.stub.ListEvents(request, timeout=DEADLINE_S).events
         return [ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
@@ -90,7 +90,7 @@ class Fleet:
         self.federation.processes[f"agent/{node}"].process.send_signal(number)
 
     def status(self, node: str = NODE) -> dict[str, Any]:
-        """What the agent knows, as `souverix-node status` prints it."""
+        """Returns the output of `souverix-node status`."""
         directory = self.federation.directory / f"agent-{node}"
         command = [sys.executable, "-m", "souverix.node.main", "status", "--json"]
         printed = forked_programs.run([*command, "--state-dir", directory])
@@ -110,7 +110,7 @@ class Fleet:
         return found
 
     def issue(self, node: str = NODE, ttl_s: float = 60, **fields: Any) -> str:
-        """Issues a command at the top; its name. A ping unless `fields` say otherwise."""
+        """Issues a command at the root, by default a ping, and returns its name."""
         fields.setdefault("action", command_pb2.Action(ping=command_pb2.Ping(payload="hello")))
         request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node]), **fields)
         request.ttl.FromMilliseconds(int(ttl_s * 1000))
@@ -118,7 +118,7 @@ class Fleet:
         return str(issued.command.name)
 
     def delivery(self, command: str) -> command_pb2.Delivery:
-        """How far a command got, as the top knows it."""
+        """Returns a command's delivery, as seen at the root."""
         return self.top.deliveries(command)[0]
 
     def wait_for(self, command: str, state: command_pb2.DeliveryState) -> command_pb2.Delivery:
@@ -132,7 +132,7 @@ class Fleet:
         return eventually(check)
 
     def reports(self) -> dict[int, list[int]]:
-        """Lane -> numbers of the node's reports in the order in which they stand in the log of the top."""
+        """Returns the node's report numbers by lane, in the order of the root's log."""
         path = self.federation.data_dir(TOP) / "log.sqlite"
         with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
             rows = database.execute("SELECT log_offset, stored FROM commits ORDER BY log_offset")
@@ -328,7 +328,7 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
         try:
             parts = fleet.top.stub.DownloadBlob(request, timeout=DEADLINE_S)
             return b"".join(part.data for part in parts)
-        except grpc.RpcError:  # It is on its way.
+        except grpc.RpcError:  # Not replicated yet.
             return b""
 
     wait_until(lambda: download() != b"", "the logs at the top")

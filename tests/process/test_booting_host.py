@@ -58,7 +58,7 @@ def ended_in_1970(module: str, *arguments: str | Path) -> tuple[int, str]:
 
 
 def controller_ended(federation: LocalFederation, old: str = "", new: str = "") -> tuple[int, str]:
-    """Runs the controller, with a text of its configuration replaced."""
+    """Runs the controller after replacing a string in its configuration."""
     config = federation.config_path(ROOT)
     config.write_text(config.read_text().replace(old, new, 1))
     return run_to_exit("controller.main", "run", "--config", config)

@@ -25,7 +25,7 @@ NOBODY = 65534
 
 @pytest.fixture
 def federation() -> Iterator[LocalFederation]:
-    """It is in a directory that other users can reach, unlike `tmp_path`."""
+    """A federation in a directory that other users can access, unlike `tmp_path`."""
     with (
         tempfile.TemporaryDirectory() as directory,
         LocalFederation(Path(directory), TREE, setup=Setup.OFFLINE_CA, enrolling=[ROOT]) as laid_out,
@@ -42,7 +42,7 @@ def run(module: str, *words: object) -> subprocess.CompletedProcess[str]:
 def controller(
     federation: LocalFederation, old: object = "", new: object = "", command: str = "check", domain: str = ROOT
 ) -> subprocess.CompletedProcess[str]:
-    """Runs a command with a text of a domain's settings replaced."""
+    """Runs a command after replacing a string in a domain's settings."""
     text, draft = federation.config_path(domain).read_text(), federation.directory / "draft.toml"
     assert str(old) in text
     draft.write_text(text.replace(str(old), str(new), 1))

@@ -22,7 +22,7 @@ NODES = {"canary": TOP, "selected": ZONE, "corrected": ZONE}
 
 
 def start_agent(federation: LocalFederation, node: str) -> None:
-    """Its component comes up only once the file `go` exists."""
+    """Starts an agent whose component becomes healthy only once the file `go` exists."""
     directory = federation.directory / node
     directory.mkdir()
     check = f"test ! -e current/app -o -e {federation.directory / 'go'}"

@@ -178,7 +178,7 @@ def test_every_failure_is_reported_with_a_fix(site: DiagnosedZone, tmp_path: Pat
     renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
     named(renamed, "role", "is not a child of global-control", "join")
 
-    # A person.
+    # A user.
     named(site.person("bob"), "role", "user:bob has no role", "create role-binding")
     certificates.issue(ZONE, Kind.USER, "carol", at=LONG_AGO)
     named(site.person("carol"), "identity", "the client certificate expired at", "new certificate")

@@ -45,7 +45,7 @@ class Etcd(rpc.LeaseServicer):
         self.address = ""
         self.now_s = 0.0
         self.mark_unhealthy = Mock()
-        #: What each ping takes to arrive.
+        #: The latency of each ping.
         self.takes_s = 0.0
         self.ttl_s = int(TTL_S)
         #: By number, from 1.

@@ -63,7 +63,7 @@ def controller(federation: LocalFederation, *arguments: str) -> subprocess.Compl
 
 
 def expect_startup_failure(federation: LocalFederation, *options: str) -> str:
-    """Starts the root's controller, which must refuse. Returns the id of the log that it misses."""
+    """Starts the root controller, which must fail. Returns the ID of the missing log."""
     result = controller(federation, "run", *options)
     assert result.returncode == 1, result
     assert "souverix-controller restore" in result.stderr

@@ -75,7 +75,7 @@ class MtlsFederation:
         return (link.mode, link.relay) == (LIVE, relay)
 
     def refused(self, tls: ClientTls | None) -> grpc.RpcError:
-        """How a call to the zone's controller fails."""
+        """Returns the error of a call to the zone's controller."""
         with Clients(self.federation.address(ZONE), tls) as clients, pytest.raises(grpc.RpcError) as exc_info:
             clients.stub.GetStatus(STATUS, timeout=DEADLINE_S)
         return exc_info.value
@@ -230,7 +230,7 @@ def test_impostor_is_rejected_without_recording_a_node_incident(mtls: MtlsFedera
 
 
 def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(mtls: MtlsFederation) -> None:
-    """Told at the region, heard of by the zone: of a node that dials itself, and of one behind a relay."""
+    """The revocation is written at the region and enforced by the zone, for direct and relayed nodes."""
     federation, certificates = mtls.federation, mtls.federation.certificates
     federation.start_agent(ZONE, "n5", *QUICK)
     federation.start_agent(ZONE, "n6", *QUICK, server=federation.relay_address(RELAY))

@@ -36,7 +36,7 @@ FLEET = "souverix.v1.NodeService"
 
 
 class ReplicaClient:
-    """One replica, as a client meets it."""
+    """A client of one replica."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.stub = Stub(channel)
@@ -53,7 +53,7 @@ class ReplicaClient:
             await self.stub.UpdatePolicy(request, timeout=DEADLINE_S)
 
     async def read(self, metadata: Any = ()) -> tuple[str, str]:
-        """The policy's version, and up to when the replica says that it knows its log; empty: now."""
+        """Returns the policy's version and the replica's as-of time, which is empty if the replica is current."""
         request = policy_pb2.GetPolicyRequest(name=POLICY)
         call = self.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
         version = (await call).policy.spec.version
@@ -61,12 +61,12 @@ class ReplicaClient:
         return str(version), str(told.get("souverix-as-of", ""))
 
     async def health(self, service: str = "") -> int:
-        """What it says of a service."""
+        """Returns a service's health status."""
         request = health_pb2.HealthCheckRequest(service=service)
         return int((await self._health.Check(request, timeout=DEADLINE_S)).status)
 
     async def until_health(self, status: int) -> None:
-        """Waits until it says so of all services together."""
+        """Waits until the replica's overall health has this status."""
         watch = self._health.Watch(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
         async for update in watch:
             if update.status == status:

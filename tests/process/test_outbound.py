@@ -42,7 +42,7 @@ class OutboundHarness:
             clients.stub.TransitionNode(transit, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
     def told(self) -> list[str]:
-        """The resources of the items that were told to begin, one for each message.
+        """Returns the resource of each alert that announced a new attention item.
 
         A leader that is killed before it has stored the answer leaves the message to the next one, with the same id.
         """

@@ -35,7 +35,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
 SIZE_BYTES = 20 * MIB
-#: What a link may carry for one payload: frames and TLS, and the events of the meantime.
+#: The traffic limit for one payload, including framing, TLS and concurrent events.
 MAX_CARRIED_BYTES = 1.05 * SIZE_BYTES
 
 

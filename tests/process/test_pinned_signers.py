@@ -38,7 +38,7 @@ class PinnedSignerSite:
         self.federation.start_agent(ZONE, NODE, "--config", str(self.directory / "node.toml"))
 
     def pack(self, text: str) -> tuple[str, str]:
-        """Returns the path and the digest of an archive whose file `what` has a text."""
+        """Returns the path and digest of an archive with the given content in its file `what`."""
         archive = self.directory / f"{text}.tar"
         archive.write_bytes(tar_of({"what": text, **self.more_files}))
         return str(archive), sha256_digest(archive.read_bytes())
@@ -70,7 +70,7 @@ class PinnedSignerSite:
         draft = self.directory / "draft"
         draft.write_bytes(desired.SerializeToString())
         draft.replace(self.lie_file)
-        self.zone("label", "node", NODE, f"lie={name}")  # It then looks at the node again.
+        self.zone("label", "node", NODE, f"lie={name}")  # Makes the controller re-evaluate the node.
 
     @property
     def lie_file(self) -> Path:
@@ -142,7 +142,7 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSi
     site.zone("set", "desired-state", NODE, "--version", "app=2")
     site.await_release("2", grade="VERIFICATION_GRADE_SIGNATURE", signer="thief")
 
-    # While the node is away, its pins change twice: the stolen key is replaced, and statements are demanded.
+    # While the node is offline, its pins change twice: the stolen key is replaced, and statements become required.
     site.federation.processes[f"agent/{NODE}"].stop()
     signers = (*OWNERS, BUILD.pinned("app"))
     publish_next_pins(site, 2, pins_text(*signers, threshold=2, generation=2))
@@ -172,7 +172,7 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSi
         site.await_refusal(lie[0], cause)
         assert site.installed() == "3"
 
-    # The owner permits what the node has just refused.
+    # The owner permits what the node has just rejected.
     site.lie_file.unlink()
     site.zone("set", "desired-state", NODE, "--version", "app=1")
     permission = site.statement("1", 1, BUILD, "--rollback-from", "3")

@@ -61,7 +61,7 @@ class Garden:
         return path
 
     def write_log(self, *lines: str) -> None:
-        """Writes a log that is too long, with all secrets so far, and others that only their form gives away."""
+        """Writes an oversized log with all planted secrets, plus others that only their format identifies."""
         known = [f"leaked {secret} here" for secret in self._planted]
         unknown = [
             f"token {ROOT}.0a1b.{self.plant(secrets.token_hex(32))}.Q2hh",
@@ -75,7 +75,7 @@ class Garden:
         self.log.write_text(filler + "\n".join([*known, *unknown, *lines, "the last line\n"]))
 
     def bundle(self, module: str, *words: object) -> dict[str, str]:
-        """Makes a bundle, sees that it is private and has no secret, and returns its files."""
+        """Creates a support bundle, checks that it is private and has no secrets, and returns its files."""
         out = self.directory / f"{secrets.token_hex(4)}.tar.gz"
         command = [sys.executable, "-m", module, "support-bundle", "--out", out, *words]
         result = forked_programs.run([*map(str, command)], self._environment)

@@ -29,7 +29,7 @@ ROOT, ZONE, NODE = "region-a", "edge-zone-a1", "n1"
 
 @dataclass
 class TelemetryHarness:
-    """A region, a zone behind a link, a node of the zone, and where all of them tell."""
+    """A region, a zone behind a proxied link, a node in the zone, and their telemetry receiver."""
 
     federation: LocalFederation
     link: LinkProxy
@@ -84,7 +84,7 @@ def _nodes(harness: TelemetryHarness) -> set[str]:
 
 
 def _below(spans: list[SeenSpan], name: str) -> Callable[[str], bool]:
-    """Tells whether a span of a name stands below this one."""
+    """Returns whether this span has a descendant with the given name."""
     by_id = {span.span_id: span for span in spans}
 
     def holds(upper: str) -> bool:
@@ -165,8 +165,8 @@ def test_log_lines_include_the_trace_id(harness: TelemetryHarness) -> None:
 
 
 def test_metrics_reach_the_receiver(harness: TelemetryHarness) -> None:
-    # Nobody is refused here, nothing fails, and there are no other receivers.
-    # There are no backups, no feeds, and no periodic or manual links.
+    # Nobody is rejected here, nothing fails, and there are no other receivers. There are no backups, no feeds, and no
+    # periodic or manual links.
     absent = {
         catalogue.ATTENTION_ITEMS.name,
         catalogue.BACKUP_AGE.name,

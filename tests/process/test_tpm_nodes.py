@@ -165,7 +165,7 @@ def token(ctl: Ctl, machine: Machine, tmp_path: Path) -> Path:
 
 @contextlib.contextmanager
 def silent(tpm: Swtpm) -> Iterator[socket.socket]:
-    """Puts a socket that answers nothing in the place of a TPM."""
+    """Replaces a TPM with a socket that never responds."""
     tpm.stop()
     tpm.path.unlink()
     with unix_listener(tpm.path) as listener:

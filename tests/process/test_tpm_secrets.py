@@ -73,7 +73,7 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
     def switch_off() -> None:
         agent.stop()
         with (state / "components/lock").open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # The updating process has ended, too.
+            fcntl.flock(lock, fcntl.LOCK_EX)  # The updater service has ended, too.
         shutil.rmtree(tmpfs)
 
     with lab:

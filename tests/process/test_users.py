@@ -52,7 +52,7 @@ class OidcFederation:
         self.provider.write(self.keys)
 
     def bind(self, member: str, role: options_pb2.Role, domain: str) -> None:
-        """As the configured admin, who has a certificate."""
+        """Creates a role binding as the configured administrator, who has a certificate."""
         request = access_pb2.CreateRoleBindingRequest(
             domain=domain,
             binding_id=f"b{abs(hash((member, role)))}",
@@ -174,7 +174,7 @@ def test_denial_identifies_the_user_without_a_role(harness: OidcFederation) -> N
 
 
 def test_each_listener_accepts_only_its_own_credential_type(harness: OidcFederation) -> None:
-    """A token is not taken where certificates are, nor streams of machines where people call."""
+    """The certificate listener rejects tokens, and the user listener rejects machine streams."""
     token = as_person(harness.provider.token())
     rejection = expect_rpc_error(lambda: harness.admin.stub.WhoAmI(WHOAMI, metadata=token))
     assert error_reason(rejection) == "TOKEN_NOT_ACCEPTED"
@@ -191,7 +191,7 @@ def test_each_listener_accepts_only_its_own_credential_type(harness: OidcFederat
 
 
 def test_forwarded_write_preserves_user_and_groups_within_the_zone(harness: OidcFederation) -> None:
-    """Also where the provider writes signs into names, and one group as a text."""
+    """This includes names with special characters, and a single group that is given as a string."""
     harness.bind("group:urn:corp:deploy@corp", options_pb2.ROLE_FLEET_ADMIN, ROOT)
     token = as_person(harness.provider.token("auth0|dora#1", groups="urn:corp:deploy"))
 

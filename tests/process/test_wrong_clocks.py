@@ -26,7 +26,7 @@ DAY_S = 86_400
 
 @dataclass(slots=True)
 class DatedFederation(LocalFederation):
-    """A federation whose controllers may be told another date, each its own."""
+    """A federation in which each controller's clock can be skewed independently."""
 
     def set_ahead(self, domain: str, ahead_s: int) -> None:
         """Sets the clock of a domain's controller so far ahead."""
@@ -79,7 +79,7 @@ def harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClockHarness]:
 
 
 def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(harness: ClockHarness) -> None:
-    """It would be over long ago, by that clock."""
+    """By the zone's clock, the command would have expired long ago."""
     harness.federation.set_ahead(ZONE, 3_600)
     try:
         command = harness.top.stub.IssueCommand(

@@ -1,4 +1,4 @@
-"""Real agents with the updater `files`, what is on their disks, and what `souverixctl` says about their rollouts."""
+"""Runs real agents with the `files` updater, and inspects their disks and their rollout status."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class Node:
         return self.directory / component / "current" / name
 
     def runs(self, component: str = "app") -> str:
-        """What the active release says that it is, such as "app 1.0"."""
+        """Returns the name and version in the active release, such as "app 1.0"."""
         try:
             return self.file("what", component).read_text()
         except FileNotFoundError:
@@ -124,7 +124,7 @@ class Node:
 
 @dataclass
 class AgentSite:
-    """A domain of its own at a controller that tests share."""
+    """One test's domain at a shared controller."""
 
     federation: LocalFederation
     domain: str

@@ -40,7 +40,7 @@ USER = "user:ann"
 
 ASPECTS = {field: aspect_by_name(name) for name, field in words.FIELDS.items()}
 
-#: What autonomy must allow for a write of an aspect. For all others, it is `OPERATE`.
+#: The autonomy permission that each aspect requires. The default is `OPERATE`.
 PERMISSIONS = {"policy": AutonomyPermission.POLICIES, "desired_state": AutonomyPermission.VERSIONS}
 
 
@@ -180,7 +180,7 @@ class Commands:
         request: str = "",
         content: bytes = b"",
     ) -> None:
-        """Takes the way of every client write: made here, forwarded to the master-of-record, or refused."""
+        """Routes a write like any client write: executes it, forwards it to the master-of-record, or rejects it."""
         controller = self._controllers[at]
         me, table = controller.identity, controller.state.authority
         master = table.records[domain].master_of_record if domain in table.records else at
@@ -233,7 +233,7 @@ class Commands:
             MemoryController.submit(controller, report)
         controller.submit(report)
 
-    # What a controller knows.
+    # Commands that inspect a controller.
 
     def show(self, at: str, subject: str) -> None:
         """`show zone-a1 policies/radio`: shows what a controller knows, and at which levels above it is durable."""

@@ -191,7 +191,7 @@ Link = tuple[Controller, Controller]
 
 
 def connect(links: Sequence[Link]) -> None:
-    """Exchanges events between children and parents, until nobody has anything more to send."""
+    """Exchanges events between children and parents until all are in sync."""
     for _ in range(MAX_SESSIONS):
         if _hold_sessions(links):
             return
@@ -220,7 +220,7 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
 
 
 def _pass_on_acknowledgements(below: End, above: End) -> None:
-    """Tells a child what is durable above it. Its parent also passes on what is durable further up."""
+    """Sends a child its parent's acknowledgements, including those from further upstream."""
     held, state = below.owner.durable_above, below.owner.state
     for acknowledged in below.acknowledged:
         known = held.setdefault(acknowledged.domain, {})

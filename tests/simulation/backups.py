@@ -59,8 +59,7 @@ class Backups:
         self._world = fleet.world
         #: Number of restores of each controller.
         self._restores: Counter[str] = Counter()
-        #: How often a log replaced a version of a stream: controller, its number of restores until then, and last
-        #: chain hash.
+        #: Counts replaced stream versions by controller, number of earlier restores and last chain hash.
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: The children whose versions have replaced each of those.
         self._adopted_from: defaultdict[tuple[str, int, bytes], set[str]] = defaultdict(set)

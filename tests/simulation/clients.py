@@ -68,7 +68,7 @@ Reply = Callable[[Place | None], None]
 
 
 class Clients:
-    """Makes requests, and records the answers."""
+    """Sends requests and records the responses."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -324,7 +324,7 @@ class Clients:
     # Random choices.
 
     def _replica(self, controller: Controller) -> Replica | None:
-        """Returns the replica that a client reaches: any that believes to be the leader."""
+        """Returns the replica that a client reaches, which is any replica that considers itself the leader."""
         believers = [r for r in controller.replicas if r.alive and r.is_leader]
         return self._world.chance.choice(believers) if believers else None
 

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 def perform(replica: Replica, applied: AppliedCommit | None) -> None:
-    """Does what is due. `applied` is the change of the last commit, or None after an election."""
+    """Runs pending background work. `applied` is the last commit's change, or None after an election."""
     state = replica.state
     if applied is None or applied.authority_changed:
         _declare(replica)

@@ -39,7 +39,7 @@ SLOW_READ = 0.15
 #: Time that a packet takes on a slow link. Frames wait meanwhile, and overtake one another.
 PACKET_MS = 25
 
-#: Delay that a busy parent tells its child.
+#: The retry delay that a busy parent sends to its child.
 RETRY_AFTER_MS = 500
 
 #: Probability that a parent has too many replaying children.
@@ -153,7 +153,7 @@ class Endpoint:
             self._perform(self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message))
 
     def connection_lost(self) -> None:
-        """The process at this end died. The other end is told by the host, or finds out itself."""
+        """Handles a crash at this end. The peer either gets a connection reset or times out."""
         self._connection.cut(silently=self.replica.world.happens(0.3))
 
     # Effects.
@@ -290,8 +290,8 @@ class Endpoint:
         self.replica.submit(receive, answer)
 
     def _may_be_refused(self, stream: StreamId, run: event_pb2.Run) -> bool:
-        """Returns whether a run may be refused: a revocation has closed its stream, a thief has written to it,
-        or it arrives on a detour, under a key that is not known here yet.
+        """Returns whether a run may be rejected: a revocation has closed its stream, a thief has written to it, or it
+        arrives on a detour, under a key that is not known here yet.
         """
         if stream in self.replica.controller.fleet.history.theft.streams:
             return True

@@ -54,7 +54,7 @@ SLOW = 0.25
 #: Delay before a new connection. It is short, because faults last seconds here, not minutes.
 REDIAL = Backoff(initial_ms=40, maximum_ms=500)
 
-#: Interval at which sessions are told the time.
+#: The interval between session ticks.
 TICK_MS = 500
 
 #: The share of fleets with rollouts, and their maximum size. Such a fleet takes many times as long as another.
@@ -79,7 +79,7 @@ class Controller:
         self.name = name or f"c{number}"
         self.domain = f"d{number}"
         self.parent_domain = f"d{parent}" if parent is not None else ""
-        #: Its signing keys, the newest last. The log says which one is valid.
+        #: The signing keys, oldest first. The log determines which one is valid.
         self.signers = [signer_of(self.name)]
         #: The index of the oldest key that it still has. A new key replaces the earlier ones once it is in use.
         self.oldest_signer = 0
@@ -109,7 +109,7 @@ class Controller:
         self.credit_bytes = 0 if probability(0.6) else world.between(1, 2000)
         self.dial_attempts = 0
         self.gaps = 0
-        #: True once its parent has refused it as retired. It calls on until the faults end.
+        #: True once the parent has rejected this controller as retired. It keeps dialing until the faults end.
         self.is_dismissed = False
         #: True if its host runs its successor now, or was rebuilt after a failed move.
         self.has_left = False
@@ -136,7 +136,7 @@ class Controller:
         return self.fleet.world.wall_ms + self.skew_ms
 
     def told_ms(self) -> int:
-        """Returns the time that it tells its children: its own, or that of its linked parent, if that is earlier."""
+        """Returns the time sent to children: the earlier of this controller's time and its connected parent's."""
         parent_ms = self.leader.parent_ms() if self.leader is not None else None
         return self.wall_ms() if parent_ms is None else min(self.wall_ms(), parent_ms)
 
@@ -350,7 +350,7 @@ class Fleet:
 
     @property
     def children(self) -> list[Controller]:
-        """Returns the controllers that have a parent, and that it has not refused as retired."""
+        """Returns the child controllers, except those that their parent has rejected as retired."""
         return [controller for controller in self.controllers[1:] if not controller.is_dismissed]
 
     @property
@@ -481,7 +481,7 @@ class Fleet:
             self.world.after(TICK_MS, self._tick)
 
     def tick(self) -> None:
-        """Tells all sessions that time has passed, and carries bundles."""
+        """Ticks all sessions, and transfers bundles."""
         for controller in self.controllers:
             if controller.courier is not None:
                 controller.courier.travel(TICK_MS // 2)

@@ -86,7 +86,7 @@ class Statistics:
     #: Writes that a fork or a revocation has voided, and that a report names.
     dropped: int = 0
     full_logs: int = 0
-    #: Messages that told a child to wait, because it had reached its limit.
+    #: The number of throttling messages sent to children that had reached their limit.
     waits: int = 0
     removed: int = 0
     clashes: int = 0
@@ -225,7 +225,7 @@ class History:
             self.executions[write.request_id].add(get_execution(write))
 
     def add_superseded(self, writes: Iterable[WriteId]) -> set[WriteId]:
-        """Returns some writes, together with all that they have replaced directly or indirectly."""
+        """Returns the given writes, plus all writes that they supersede directly or indirectly."""
         found = set(writes)
         pending = list(found)
         while pending:

@@ -28,7 +28,7 @@ REPLACED = 0.8
 
 
 class KeyFaults:
-    """What operators do with keys, and intruders with runs."""
+    """Injects key changes, revocations and forged batches."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet

@@ -189,7 +189,7 @@ class SiteMove:
     # Controllers, as in `controller.features.moves`.
 
     def perform(self, replica: Replica) -> None:
-        """Does what is due about the move after a commit, or after an election."""
+        """Runs the move's pending steps after a commit or an election."""
         state, me = replica.state, replica.controller
         for move in get_known_moves(state):
             if me is self._coordinator and not is_recovering(state, replica.identity):
@@ -387,7 +387,7 @@ def _carry(subject: str, proposal: Proposal) -> None:
 
 
 def _has(state: FederationState, key: Key, write: Write) -> bool:
-    """Tells whether a write is a value of its key, or a write that has seen it is."""
+    """Returns whether a write, or a write that supersedes it, is a current value of its key."""
     return any(s.dot == write.dot or covers(s.context, write.dot) for s in state.siblings(key))
 
 

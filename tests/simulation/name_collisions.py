@@ -44,7 +44,7 @@ class Declared(NamedTuple):
 
 
 class NameCollisions:
-    """What the operators of one fleet do with the ids that they all like."""
+    """Simulates operators who independently choose the same IDs."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet

@@ -46,7 +46,7 @@ class Link:
     jitter_ms: int
     blocked: list[bool] = field(default_factory=lambda: [False, False])
     connections: list[Connection] = field(default_factory=list)
-    #: What the sessions of each replica have left.
+    #: The path state that each replica keeps between sessions.
     paths: dict[str, PeerPath] = field(default_factory=dict)
 
     @property
@@ -91,7 +91,7 @@ class Connection:
         waiting.clear()
 
     def cut(self, *, silently: bool = False) -> None:
-        """Cuts the connection. `silently`: the ends are not told."""
+        """Drops the connection. With `silently`, neither end is notified."""
         if self.is_cut:
             return
         self.is_cut = True

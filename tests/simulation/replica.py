@@ -47,7 +47,7 @@ EXPECTED = frozenset({"STREAM_SEALED", "SEAL_INVALID", "KEY_UNKNOWN", "KEY_NOT_V
 #: Delay before the next write to a full log.
 RETRY_MS = 100
 
-#: Maximum time for which a replica still believes in an expired lease.
+#: The maximum time that a replica takes to notice its expired lease.
 LEASE_NOTICE_MS = 400
 
 
@@ -109,7 +109,7 @@ class Replica:
         self.world.after(delay_ms, self._wake_for, self._life, action, arguments)
 
     def when_awake(self, action: Callable[..., None], *arguments: Any) -> None:
-        """Does something now, or after a pause; never after a crash."""
+        """Runs an action now, or when the current pause ends. A crash discards the action."""
         self._wake_for(self._life if self.alive else -1, action, arguments)
 
     def _wake_for(self, life: int, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
@@ -164,7 +164,7 @@ class Replica:
             self.step_down()
 
     def become_leader(self) -> None:
-        """It was elected: it reads the whole log, and takes its clock from there."""
+        """Handles an election: reads the whole log, and restores the clock from it."""
         if self.is_leader:
             self.step_down()  # It was paused at the end of its last leadership, so its sessions have ended.
         self.token = self.controller.log.elect()
@@ -178,7 +178,7 @@ class Replica:
         duties.perform(self, None)
 
     def step_down(self) -> None:
-        """The log refused a write, because another replica is leader."""
+        """Gives up leadership after the log has fenced a write."""
         self.world.trace(f"{self.name} is fenced and steps down")
         self._lose_leadership()
         for endpoint in list(self.endpoints):
@@ -332,7 +332,7 @@ class Replica:
         return Proposal(self.state, self.identity, self.clock, signer, controller.wall_ms(), self.parent_ms())
 
     def parent_ms(self) -> int | None:
-        """Returns the time that the parent tells, if it is linked.
+        """Returns the parent's reported time, if the parent is connected.
 
         A session cannot estimate it here, because time passes faster for sessions.
         """

@@ -29,7 +29,7 @@ class Retirements:
         self._world = fleet.world
 
     def retire(self) -> None:
-        """An operator retires a domain at each controller that believes to be the master-of-record of its parent."""
+        """Retires a domain at each controller that considers itself the master-of-record of the domain's parent."""
         fleet, world = self._fleet, self._world
         child = world.chance.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
         for above in self._above(child):

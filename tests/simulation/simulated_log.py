@@ -34,12 +34,12 @@ class SimulatedLog:
         self.complete: list[event_pb2.Commit] = []
 
     def elect(self) -> int:
-        """Makes a new leadership. Earlier tokens are invalid from now on."""
+        """Starts a new leadership term, which invalidates all earlier fencing tokens."""
         self.token += 1
         return self.token
 
     def append(self, token: int, built: BuiltCommit) -> bool:
-        """Makes a commit durable if the token is valid, and nobody else has written meanwhile."""
+        """Makes a commit durable if the token is valid and no concurrent write has occurred."""
         if self._is_fenced(token) or built.commit.offset != len(self.commits):
             return False
         if token < self.token:

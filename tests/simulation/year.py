@@ -46,7 +46,7 @@ PARENTS = (0, 0, 1)
 #: Nodes of the zone. Each reports once a day.
 NODES = 6
 
-#: How long history is kept, as in `[history]` of a controller's configuration.
+#: The retention periods, as in the `[history]` section of a controller's configuration.
 REPORTS_DAYS, STATE_DAYS = 30, 90
 
 #: The month at whose end a backup is taken, and the day of the next month on which it is restored.
@@ -56,7 +56,7 @@ BACKUP_MONTH, RESTORED_ON_DAY = 7, 9
 #: would take three times as much by the end of the year.
 MAX_GROWTH = 2.5
 
-#: How wrong a clock is at most. Each is always wrong by the same time, except when all faults end.
+#: The maximum clock skew. Each clock's skew is constant until all faults end.
 MAX_SKEW_MS = 2_000
 
 #: Maximum number of events. A year needs a tenth of them.

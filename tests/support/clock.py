@@ -117,24 +117,24 @@ class Clock:
         return asyncio.run_coroutine_threadsafe(on_behalf_of_thread(), loop).result()
 
     def set_wall_clock(self, *, ahead_s: float) -> None:
-        """Makes the wall clock wrong, or right again with 0. The monotonic clocks and timers do not change."""
+        """Sets the wall clock's skew, or removes it with 0. Monotonic clocks and timers are unaffected."""
         self._wall_ahead_ns = round(ahead_s * 1e9)
 
     def block(self, *, seconds: float) -> None:
-        """Lets time pass in which the event loop does nothing, as during a long computation."""
+        """Advances time without running the event loop, as a long computation would."""
         self._skipped_ns += round(seconds * 1e9)
         # After 194 days, a float cannot resolve a nanosecond, and the loop would spin on a timer that is exactly due.
         resolution_s = max(1e-9, math.ulp(time.monotonic()))
         self._loop._clock_resolution = resolution_s  # noqa: SLF001
 
     async def advance(self, *, seconds: float) -> None:
-        """Lets time pass. Timers fire in their order, and what each one starts is done before the next one fires."""
+        """Advances time. Timers fire in order, and each timer's work finishes before the next timer fires."""
         self._advances_until_s = max(self._advances_until_s, time.monotonic() + seconds)
         await asyncio.sleep(seconds)
         await self.idle()
 
     async def idle(self) -> None:
-        """Waits until no task can go on unless time passes or a socket has data. Work in threads has ended then."""
+        """Waits until all tasks are blocked on a timer or a socket, and all work in threads has finished."""
         self._idle_waiters.append(waiter := self._loop.create_future())
         await waiter
 
@@ -189,7 +189,7 @@ class Clock:
         return events
 
     def _wait_for_events(self, timeout_s: float | None) -> Any:
-        """Takes the place of the loop's `select`. `timeout_s` is the time until the next timer, or None without one."""
+        """Replaces the loop's `select`. `timeout_s` is the time until the next timer, or None if there is none."""
         if timeout_s == 0:
             self._turns += 1
             if self._turns > FREE_TURNS and not self._runs_in_real_time:

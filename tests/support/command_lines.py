@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-#: Stands for a word that is computed when the line is run.
+#: A placeholder for an argument that is computed at run time.
 ANY = "\0"
 
 

@@ -1,4 +1,4 @@
-"""Keeps a test within its process: gRPC runs in memory, and sockets and processes are refused."""
+"""Confines a test to its process: gRPC runs in memory, and sockets and subprocesses are blocked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many random cases a test tries, depending on the Hypothesis profile."""
+"""Scales the number of random test cases with the Hypothesis profile."""
 
 from __future__ import annotations
 

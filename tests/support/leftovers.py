@@ -1,4 +1,4 @@
-"""What tests must not leave behind: connections of SQLite that nobody closes, and large files in memory."""
+"""Guards against test leftovers: unclosed SQLite connections and large files in memory."""
 
 from __future__ import annotations
 

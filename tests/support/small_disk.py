@@ -1,4 +1,4 @@
-"""Disks that refuse writes: a small disk that is full, or a limit on the files of a process."""
+"""Makes writes fail, using a small full disk or a process's file size limit."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ NOW_MS = 1_900_000_000_000
 
 
 class Observer:
-    """Takes runs in, one commit each; writes nothing of its own."""
+    """Receives one batch per commit, and never writes its own events."""
 
     def __init__(self, domain: str) -> None:
         self.state = FederationState("observer", VERIFIER, ROOT_KEY.public_key)
@@ -146,7 +146,7 @@ def write_bundles(runs: Sequence[event_pb2.Run], directory: Path, rng: random.Ra
 
 
 def taken_in(data: bytes, observer: Observer) -> bool:
-    """Takes a file in, unless something before it is missing."""
+    """Imports a bundle, unless earlier events are missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
     policy_statuses = [follower.classify(run) for content in reader.contents() for run in content.runs]
@@ -160,7 +160,7 @@ def taken_in(data: bytes, observer: Observer) -> bool:
 
 
 def left_behind(state: FederationState) -> dict[str, Any]:
-    """What a state holds, but for offsets in a log of its own."""
+    """Returns a state's contents without local log offsets."""
     return {
         "streams": {
             stream: (stream_state.received, stream_state.applied, stream_state.chain_hash, stream_state.waiting_reason)

@@ -87,7 +87,7 @@ def run() -> dict[str, Any]:
 
 
 def catch_up(federation: LocalFederation, written: ZoneLogWriter) -> CatchUp:
-    """Lets a region without any of the events receive them."""
+    """Syncs all events to a region that has none of them."""
     wanted = zone_stream_heads(federation, written)
     with region_from_before(federation), federation.channel(ZONE) as zone, federation.channel(REGION) as region:
         stub = Stub(region)

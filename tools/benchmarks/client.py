@@ -48,7 +48,7 @@ def declaration(node_id: str, version: str) -> bytes:
 
 
 async def create_nodes(address: str, ids: Sequence[str]) -> None:
-    """Registers nodes with a controller. Raises `RuntimeError` if one is refused."""
+    """Registers nodes with a controller. Raises `RuntimeError` if one is rejected."""
     requests = [
         node_pb2.BatchCreateNodesRequest(
             items=[
@@ -86,7 +86,7 @@ async def call_all(address: str, method: str, requests: Sequence[bytes], callers
 
 
 def check_batches(replies: Iterable[bytes]) -> None:
-    """Raises `RuntimeError` if an item of a batch was refused."""
+    """Raises `RuntimeError` if an item of a batch was rejected."""
     for reply in replies:
         for result in node_pb2.BatchUpdateNodesResponse.FromString(reply).results:
             if result.status.code != 0:

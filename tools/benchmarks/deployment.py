@@ -95,14 +95,14 @@ class Deployment(BenchmarkFederation):
 
     @contextmanager
     def stub(self, domain: str, replica: int = 1) -> Iterator[Stub]:
-        """Gives the operator a connection to a replica."""
+        """Connects to a replica as the operator."""
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
         tls = self.client_tls(domain, OPERATOR)
         with open_blocking_channel(self.address(domain, replica), options, tls) as channel:
             yield Stub(channel)
 
     def call(self, domain: str, request: Message, replica: int = 1) -> Any:
-        """Makes the call that takes this request, on a new connection. Raises `grpc.RpcError`."""
+        """Calls the method for this request type on a new connection. Raises `grpc.RpcError`."""
         with self.stub(domain, replica) as stub:
             method = getattr(stub, request.DESCRIPTOR.name.removesuffix("Request"))
             return method(request, timeout=CALL_TIMEOUT_S)

@@ -29,7 +29,7 @@ REPORTS = {"as declared": 88, "older release": 6, "another limit": 4, "another c
 
 _HOUR_S = 3600
 
-#: How long ago a node was heard from, at most. After a day, a disconnected node would become DISCONNECTED.
+#: The maximum time since a node's last contact. After a day, an offline node would become DISCONNECTED.
 _LONGEST_AGO_S = 20 * _HOUR_S
 
 

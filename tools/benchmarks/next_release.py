@@ -54,7 +54,7 @@ UPDATE_TIMEOUT_S = 300.0
 _ROOT, _ZONE, _NODE = "global", "edge-zone-a1", "n0"
 _OCI = "application/vnd.oci.image"
 
-#: Stands for a container runtime, which is not what is measured. The updating process has checked the content.
+#: Replaces a container runtime, which is not being measured. The updater service has verified the content.
 _UPDATER = """#!/bin/sh
 set -eu
 case $1 in
@@ -75,7 +75,7 @@ class ReleaseSite:
 
     @property
     def uplink_bytes(self) -> int:
-        """What the zone's uplink has carried so far."""
+        """The bytes transferred over the zone's uplink so far."""
         return self._link.request_bytes + self._link.reply_bytes
 
     def ctl(self, *arguments: object) -> str:

@@ -111,7 +111,7 @@ async def _upload(address: str, content: bytes) -> str:
     return digest
 
 
-#: Its own directories, because those of a package need root.
+#: Uses private directories, because the package's default directories need root.
 _NGINX = """
 user root;
 daemon off;

@@ -83,7 +83,7 @@ class Node(SyntheticHost):
         self._state.ClearField("runtime")
         self._state.ClearField("report_time")
         self.name, self.sessions = name, 0
-        #: What each look found, as an event.
+        #: The result of each inspection, as an event.
         self.found: list[bytes] = []
         self.agent = Agent(
             Settings(node=name, controllers=(address,), report_interval_s=86_400.0),
@@ -100,7 +100,7 @@ class Node(SyntheticHost):
         return node_pb2.RuntimeState(uptime=duration((self._date.now_us - self._started_us) / US_PER_S))
 
     def look(self) -> None:
-        """Looks at the host once. Now and then, there is something new."""
+        """Inspects the host once, and occasionally finds a change."""
         self.sessions += self._chance.random() < LOOK_S / CHANGE_S
         self.agent.report()
 
@@ -183,7 +183,7 @@ async def _running(nodes: Sequence[Node]) -> AsyncIterator[None]:
 
 
 async def _live_a_day(nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int) -> int:
-    """Lets a day pass, or less if the number of the last report reaches `most`. Returns the simulated seconds."""
+    """Simulates a day, or stops early at report number `most`. Returns the simulated seconds."""
     for number in range(SIMULATED_S // LOOK_S):
         if _numbered(database) >= most:
             return number * LOOK_S

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 
 class Outcome(enum.StrEnum):
-    """What a client was told about a write."""
+    """The result of a write, as its client saw it."""
 
     ACKNOWLEDGED = enum.auto()
     FAILED = enum.auto()

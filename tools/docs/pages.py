@@ -1,4 +1,4 @@
-"""Puts the written and the generated pages together, for the site and for the Debian packages."""
+"""Combines the handwritten and generated pages, for the site and the Debian packages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the reference is generated from: the shipped code, and the explanations in docs/reference/."""
+"""The sources of the generated reference: the shipped code, and the explanations in docs/reference/."""
 
 from __future__ import annotations
 

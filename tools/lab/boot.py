@@ -75,7 +75,7 @@ def efi_image(name: str, sections: Sequence[str] = (".text",)) -> bytes:
 
 
 def efi_start_event(name: str, image: bytes = b"") -> Event:
-    """Returns the event of starting an EFI program; by default, of the invented one. Raises ValueError."""
+    """Returns the event of starting an EFI program; by default, of the synthetic one. Raises ValueError."""
     image = image or efi_image(name)
     digest = authenticode_digest(image)
     if digest is None:
@@ -93,7 +93,7 @@ def secure_boot_event(*, is_on: bool) -> Event:
 
 
 def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Path | None = None) -> list[Event]:
-    """Returns the events of a boot of Linux, with the programs in a directory, or with invented ones."""
+    """Returns the events of a boot of Linux, with the programs in a directory, or with synthetic ones."""
     names = (*LOADERS, kernel)
     images = [(directory / name).read_bytes() if directory else efi_image(name) for name in names]
     shim, grub, linux = map(efi_start_event, names, images)

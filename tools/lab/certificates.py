@@ -1,4 +1,4 @@
-"""The certificates of a local federation: a root, an authority for each domain, and leaves for all processes.
+"""The certificates of a local federation: a root CA, a CA for each domain, and leaves for all processes.
 
 The directories have the layout of `souverixctl pki`. The root's private key is kept in memory only.
 """
@@ -56,7 +56,7 @@ class LocalCertificates:
         return self._directory / f"ca-{domain}"
 
     def issuer(self, domain: str) -> IssuingCa:
-        """The authority of a domain, for certificates that need no files."""
+        """Returns a domain's CA, for issuing certificates in memory."""
         return self._authorities[domain]
 
     @property
@@ -111,7 +111,7 @@ class LocalCertificates:
 
 
 def _founded(root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, IssuingCa]:
-    """Makes an authority for each domain."""
+    """Creates a CA for each domain."""
     authorities: dict[str, IssuingCa] = {}
     for domain, parent in domains:
         above = authorities[parent] if parent else root

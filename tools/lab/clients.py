@@ -35,7 +35,7 @@ class Clients:
         self._channel.close()
 
     def wait_until_connected(self) -> None:
-        """Waits until somebody listens at the address. A standby may start after its leader serves."""
+        """Waits until the address accepts connections. A standby may start later than its leader."""
         grpc.channel_ready_future(self._channel).result(DEADLINE_S)
 
     def create_policy(self, domain: str, policy: str, version: str, **fields: Any) -> Any:

@@ -132,7 +132,7 @@ class LiveLine:
 
 
 def duration(seconds: float) -> str:
-    """Formats seconds for people: "340 ms", "2.1 s"."""
+    """Formats seconds for display, such as "340 ms" or "2.1 s"."""
     return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 

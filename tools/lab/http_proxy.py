@@ -1,4 +1,4 @@
-"""An HTTP proxy that takes CONNECT (RFC 9110, 9.3.6), as the only way out of a site. It runs in threads."""
+"""A threaded HTTP CONNECT proxy (RFC 9110, 9.3.6) that acts as a site's only egress."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any, Self
 
 
 class HttpProxy(socketserver.ThreadingTCPServer):
-    """Connects callers to the `hosts` that only it knows, and refuses all others.
+    """Connects callers to `hosts`, which only the proxy can resolve, and rejects all other targets.
 
     `hosts` maps names to IP addresses. With `login`, USER:PASSWORD, callers must give it.
     """

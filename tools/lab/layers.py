@@ -1,4 +1,4 @@
-"""Makes the layers of container images, for tests."""
+"""Builds container image layers for tests."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ class DomainPlan:
     can_modify_policies: bool = True
     can_deploy_versions: bool = True
     sync_mode: str = "continuous"
-    #: The domain never has a link to its parent: nobody listens on the parent address in its configuration.
+    #: The domain never has a link to its parent: nothing listens on the parent address in its configuration.
     air_gapped: bool = False
     #: "etcd" (one process per domain), "embedded" (the controller starts an etcd) or "sqlite".
     log: str = "etcd"
@@ -98,7 +98,7 @@ class LocalLayout:
     enrolling: Sequence[str] = ()
     #: Child controller -> addresses that it dials for its parent, for example of a proxy. Overrides the real ones.
     parent_addresses: dict[str, list[str]] = field(default_factory=dict)
-    #: Domain -> addresses of an etcd that others run for it. Overrides the process of its own.
+    #: The addresses of an external etcd, by domain. Such a domain starts no etcd process.
     etcd_addresses: dict[str, list[str]] = field(default_factory=dict)
     _overrides: dict[str, dict[str, Any]] = field(default_factory=dict)
     _ports: dict[str, int] = field(default_factory=dict)

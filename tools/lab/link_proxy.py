@@ -70,7 +70,7 @@ class LinkProxy:
         self._call(lambda: self._proxy.slow(bytes_per_s))
 
     def delay(self, round_trip_s: float) -> None:
-        """Gives the link a round trip, in seconds."""
+        """Sets the link's round-trip time, in seconds."""
         self._call(lambda: self._proxy.delay(round_trip_s))
 
     def stall(self) -> None:

@@ -35,7 +35,7 @@ PORT_SPAN = 10_000
 PORT_SHARES = 32
 MAX_PORT_ATTEMPTS = 100
 
-#: Start of the range for outgoing connections if the system does not tell it (Linux's default).
+#: Linux's default start of the ephemeral port range, used if the system does not report it.
 DEFAULT_OUTGOING_PORT = 32_768
 
 
@@ -51,7 +51,7 @@ class RunningProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process ID."""
         return self.process.pid
 
     def kill(self) -> None:

@@ -1,4 +1,4 @@
-"""An operator who replaces authorities and the root in a local federation, by the calls that `souverixctl` makes."""
+"""Rotates the CAs and the root CA of a local federation, with the same calls as `souverixctl`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Operator:
             return client.call(request)
 
     def follow(self) -> None:
-        """Takes new roots and authorities, and renews the certificate if needed."""
+        """Fetches new roots and CAs, and renews the operator's certificate if needed."""
         create_renewer(self._context(self.domain)).apply_ca_rotations(lambda note: None)
 
     def status(self, domain: str) -> rotation_pb2.Rotation:
@@ -47,13 +47,13 @@ class Operator:
         return self.call(rotation_pb2.GetRotationRequest(domain=domain)).rotation
 
     def start(self, domain: str, **fields: Any) -> None:
-        """Begins the rotation of an authority. For the root's domain, also signs the new one."""
+        """Starts a CA rotation. For the root domain, also signs the new CA."""
         self.call(rotation_pb2.StartRotationRequest(domain=domain, **fields))
         if not self._federation.plan(domain).parent:
             self.sign(domain)
 
     def sign(self, domain: str) -> None:
-        """Signs the new authority of the root's domain."""
+        """Signs the root domain's new CA."""
         request = wait_until(lambda: self.status(domain).request, "the controller's request")
         rotation = self.status(domain)
         cas = [parse_der(der) for der in rotation.certificates]
@@ -62,7 +62,7 @@ class Operator:
         self.call(rotation_pb2.SignRotationRequest(domain=domain, certificate=to_der(signed)))
 
     def start_root(self, **fields: Any) -> None:
-        """Makes a new root, and begins the rotation to it."""
+        """Creates a new root CA, and starts the rotation to it."""
         domain, now = self.root.identity.domain, datetime.now(UTC)
         successor = new_root(new_tls_key(), TRUST_DOMAIN, domain, now)
         like = parse_der(self.status(domain).certificates[0])
@@ -76,7 +76,7 @@ class Operator:
     def advance(
         self, domain: str, step: rotation_pb2.RotationStep, meanwhile: Callable[[], None] | None = None, **fields: Any
     ) -> None:
-        """Makes a step as soon as it locks nobody out. Before each attempt, calls `meanwhile`, or else `follow`."""
+        """Advances the rotation once no client would be locked out. Calls `meanwhile` or `follow` before each try."""
 
         def attempt() -> bool:
             (meanwhile or self.follow)()

@@ -108,7 +108,7 @@ class Swtpm:
         banks: Sequence[str] = (),
         state: Path | None = None,
     ) -> None:
-        # A directory of its own, because the path of a socket has at most 107 bytes.
+        # A separate directory, because a socket path is limited to 107 bytes.
         self._directory = Path(tempfile.mkdtemp(prefix="swtpm-"))
         self._state = self._directory / "state"
         self._process: subprocess.Popen[bytes] | None = None
@@ -136,7 +136,7 @@ class Swtpm:
         self.close()
 
     def start(self) -> None:
-        """Switches it on, and waits until it answers. The PCRs begin anew."""
+        """Powers the TPM on, which resets the PCRs, and waits until it responds."""
         command = [
             *("swtpm", "socket", "--tpm2", "--tpmstate", f"dir={self._state}"),
             *("--server", f"type=unixio,path={self.path}"),
@@ -147,7 +147,7 @@ class Swtpm:
         wait_until(self._answers, "swtpm answers")
 
     def stop(self) -> None:
-        """Takes its power away."""
+        """Powers the TPM off."""
         if self._process:
             self._process.kill()
             self._process.wait()
@@ -170,7 +170,7 @@ class Swtpm:
         """Puts a new TPM of the same manufacturer at the same path."""
         self.stop()
         shutil.rmtree(self._state)
-        # Nobody may find it before it has its certificates.
+        # Clients must not find the new TPM before it has its certificates.
         with Swtpm(self.manufacturer, endorsement_keys) as new:
             shutil.copytree(new._state, self._state)
             self.fingerprints, self.certificates = new.fingerprints, new.certificates
@@ -178,7 +178,7 @@ class Swtpm:
 
     def clone(self) -> "Swtpm":
         """Starts a copy, as that of a virtual machine. The caller closes it."""
-        with open_connection(self.path, DEADLINE_S):  # so nobody changes the state meanwhile
+        with open_connection(self.path, DEADLINE_S):  # blocks concurrent state changes
             clone = Swtpm(self.manufacturer, state=self._state)
         clone.fingerprints, clone.certificates = self.fingerprints, self.certificates
         return clone

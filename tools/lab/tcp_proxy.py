@@ -272,7 +272,7 @@ class TcpProxy:
         wire: _Wire,
         under_way: asyncio.Queue[tuple[float, bytes]],
     ) -> None:
-        """Puts pieces on the wire, with their times of arrival. An empty piece follows the last."""
+        """Queues chunks with their arrival times. An empty chunk marks the end."""
         with contextlib.suppress(OSError):
             while piece := await reader.read(wire.chunk_bytes):
                 await self._flowing.wait()

@@ -14,7 +14,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 def list_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) -> None:
-    """Puts a TPM on the list of a domain, also for a node that exists."""
+    """Registers a TPM in a domain, even if its node already exists."""
     entry = endorsement_pb2.EndorsementKeySpec(fingerprint=tpm.fingerprints[0], node=node)
     request = endorsement_pb2.ImportEndorsementKeysRequest(domain=domain, entries=[entry], replace=True)
     with Clients(federation.address(domain), federation.client_tls(domain)) as clients:
@@ -40,7 +40,7 @@ def enroll_by_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtp
 def start_tpm_agent(
     federation: LocalFederation, domain: str, node: str, tpm: Swtpm, *options: str, server: str = ""
 ) -> RunningProcess:
-    """Does the same as `LocalFederation.start_agent`. Before its first start, the node enrolls by the TPM."""
+    """Like `LocalFederation.start_agent`, but enrolls the node with its TPM before the first start."""
     tls = federation.directory / f"agent-{node}" / "tls"
     if not tls.exists():
         enroll_by_tpm(federation, domain, node, tpm)

@@ -36,7 +36,7 @@ async def until(condition: Callable[[], Any], what: str = "the condition", timeo
 
 
 def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLINE_S) -> T:
-    """Does the same as `until`, and blocks."""
+    """The blocking version of `until`."""
     pauses_s = _pauses_s(what, timeout_s)
     while not (result := condition()):
         time.sleep(next(pauses_s))

@@ -97,10 +97,10 @@ class Environment:
             shutil.rmtree(directory, ignore_errors=True)
         for file in site.rglob("*"):
             if file.is_file():
-                file.chmod(0o644)  # some wheels have executable texts
+                file.chmod(0o644)  # some wheels mark text files as executable
 
     def _unpack(self, wheel: Path, site: Path) -> None:
-        """Unpacks its packages from a wheel, and what tells their version."""
+        """Unpacks the environment's packages and their version metadata from a wheel."""
         with ZipFile(wheel) as archive:
             for member in archive.infolist():
                 path = PurePosixPath(member.filename)

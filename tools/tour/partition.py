@@ -37,12 +37,12 @@ from tools.tour.stage import (
 POLICY = f"domains/{ZONE_A1}/policies/radio"
 COMPONENT = "app"
 
-#: The document that the zone applies to its node while it is cut off.
+#: The document that the zone applies to its node while it is partitioned.
 DOCUMENT = {"radio": {"channel": 11, "power_dbm": 17}}
 
 
 async def partition_zone(stage: TourEnvironment) -> None:
-    """Cuts off zone a1, and shows what each side knows of the other."""
+    """Partitions zone a1, and shows each side's view of the other."""
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
     await _create_policy(zone)
     _, took_s = await stage.until("waiting for the policy to reach the region", lambda: _known(region))
@@ -82,7 +82,7 @@ async def partition_zone(stage: TourEnvironment) -> None:
 
 
 async def write_on_both_sides(stage: TourEnvironment) -> None:
-    """The zone, then its region, change the zone's policy. Another zone is refused."""
+    """The zone, then its region, change the zone's policy. Another zone is rejected."""
     zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
     receipt = await _change(zone, channel=11, version="2-zone")
     stage.display.happened(f"{ZONE_A1}, the master-of-record, set the channel to 11")

@@ -114,7 +114,7 @@ async def watch_command(client: AsyncClient, name: str) -> AsyncIterator[int]:
 
 
 async def fetch_deliveries(client: AsyncClient, name: str) -> list[command_pb2.Delivery]:
-    """What became of a command at each target. Raises `ApiError` while it is unknown."""
+    """Returns a command's delivery to each target. Raises `ApiError` while the command is unknown."""
     reply = await client.call(command_pb2.ListDeliveriesRequest(name=name))
     return list(reply.deliveries)
 
@@ -128,7 +128,7 @@ async def fetch_conflicts(client: AsyncClient, domain: str) -> list[conflict_pb2
 
 
 async def fetch_denials(client: AsyncClient, domain: str) -> list[audit_pb2.AuditRecord]:
-    """The latest refusals in a domain's audit log, newest first."""
+    """Returns the latest denials in a domain's audit log, newest first."""
     reply = await client.call(audit_pb2.ListAuditEntriesRequest(domain=domain, outcome=audit_pb2.AUDIT_OUTCOME_DENIED))
     return [entry.record for entry in reply.entries]
 

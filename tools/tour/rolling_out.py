@@ -25,7 +25,7 @@ POLICY = f"{REGION_A}/tills"
 
 
 async def roll_out(stage: TourEnvironment) -> str:
-    """Offers a good version, a bad one, and the next one, and cuts off a zone while it is updating."""
+    """Rolls out a good version, a bad one and its successor, and partitions a zone during its update."""
     region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
     for node, domain in TILLS.items():
         await _start_till(stage, node, domain)

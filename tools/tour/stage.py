@@ -69,7 +69,7 @@ NODES = sum(SIMULATED.values()) + 1
 LEASE_TTL_S = 10.0
 
 
-#: How long a call is repeated at the replicas: longer than a fail-over takes on a slow machine.
+#: The retry deadline for calls, which exceeds the failover time on a slow machine.
 CALL_TIMEOUT_S = 45.0
 
 #: Longest wait for anything. A slow machine needs seconds for what takes milliseconds here.
@@ -126,7 +126,7 @@ class TourEnvironment:
     links: list[TcpProxy]
     #: The clients, which steps share.
     clients: dict[Context, AsyncClient] = field(default_factory=dict)
-    #: What the clients said, for example when they asked another replica.
+    #: Client notices, such as a switch to another replica.
     notes: list[str] = field(default_factory=list)
     #: Ids of the processes started so far.
     pids: set[int] = field(default_factory=set)
@@ -166,7 +166,7 @@ class TourEnvironment:
             await client.close()
 
     def cut(self) -> None:
-        """Cuts off zone a1."""
+        """Partitions zone a1."""
         for link in self.links:
             link.cut()
 

@@ -49,7 +49,7 @@ class Writer:
         return f"domains/{REGION_A}/policies/{self.policy}"
 
     async def run(self) -> None:
-        """Writes until `stopping` is set. Raises `ApiError` if a write is refused."""
+        """Writes until `stopping` is set. Raises `ApiError` if a write is rejected."""
         created = await self.client.call(
             policy_pb2.CreatePolicyRequest(
                 domain=REGION_A, policy_id=self.policy, spec=_count(0), request_id=new_request_id(self.policy)

@@ -36,7 +36,7 @@ def on_terminal(*arguments: str, **environment: str) -> bytes:
         while True:
             try:
                 seen += terminal.read(65536)
-            except OSError:  # how a pty says that its other side is closed
+            except OSError:  # a pty raises this when its other side is closed
                 return seen
 
 

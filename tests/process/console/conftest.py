@@ -1,4 +1,4 @@
-"""Fixtures for the console tests: a federation to look at, and a browser."""
+"""Fixtures for the console tests: a sample federation and a browser."""
 
 from __future__ import annotations
 

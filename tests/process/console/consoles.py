@@ -43,7 +43,7 @@ def http_client(address: str, roots: Path | None = None) -> httpx.Client:
 
 
 class ConsoleUser:
-    """Somebody with a browser."""
+    """A user's HTTP session with the console."""
 
     def __init__(self, browser: httpx.Client) -> None:
         self._browser = browser
@@ -63,7 +63,7 @@ class ConsoleUser:
 
 
 def wait_for_update(browser: httpx.Client, page: str, expected: str) -> str:
-    """Asks as an open page does until it has a text. Returns all that it says then."""
+    """Polls for updates like an open page until the expected text appears. Returns the page's full text."""
 
     def updated() -> str:
         text = visible_text(browser.get("/live", params={"page": page}))
@@ -73,7 +73,7 @@ def wait_for_update(browser: httpx.Client, page: str, expected: str) -> str:
 
 
 def form_fields(page: httpx.Response) -> dict[str, str]:
-    """What a browser sends when the first button of a page's form is pressed."""
+    """Returns the fields that a browser submits for the first button of a page's form."""
     patterns = (
         r'<(?:input|button) (?!type="checkbox")[^>]*name="([\w-]+)"[^>]* value="([^"]*)"',
         r'name="([\w-]+)"[^>]* value="(yes)" checked',
@@ -84,13 +84,13 @@ def form_fields(page: httpx.Response) -> dict[str, str]:
 
 
 def visible_text(page: httpx.Response) -> str:
-    """What a person reads on a page."""
+    """Returns a page's text without markup."""
     return " ".join(html.unescape(re.sub(r"(?s)<style>.*?</style>|<[^>]+>", " ", page.text)).split())
 
 
 @contextmanager
 def open_user_console(ctl: Ctl) -> Iterator[ConsoleUser]:
-    """Somebody who has opened a console of their own."""
+    """Starts a personal console, and yields its user's session."""
     with run_console(ctl) as address, http_client(address) as browser:
         browser.get(address)
         yield ConsoleUser(browser)

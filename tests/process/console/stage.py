@@ -1,4 +1,4 @@
-"""A small federation in which something is wrong nearly everywhere, to look at and to test the console with.
+"""A small sample federation with many kinds of problems, for console tests and screenshots.
 
 It has TLS and enforced roles. Of its two zones, the harbour is linked and the mine is cut off. Nothing changes by
 itself, so that a page can be compared with the API.
@@ -47,7 +47,7 @@ TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 
 ADMIN, REGION_ADMIN, HARBOUR_ADMIN, MINE_ADMIN, VIEWER = "ada", "rita", "hana", "mia", "vic"
 
-#: The only role of each person, and its domain.
+#: The only role of each user, and its domain.
 ROLES = {
     ADMIN: ("fleet-admin", TOP),
     REGION_ADMIN: ("domain-admin", REGION),
@@ -68,18 +68,18 @@ GATEWAY, RELAY, CRANE, BUOY = "gateway-1", "relay-1", "crane-1", "buoy-1"
 #: Policies of the harbour with a conflict. The region wrote channel 36, and then the harbour wrote 11.
 CONTESTED = ("radio", "radar", "beacon", "sonar")
 
-#: An invented flaw in a library of all nodes. It has no fix, so it is no item of the attention queue.
+#: A fictitious vulnerability in a library on all nodes. It has no fix, so it raises no attention item.
 FLAW = "CVE-2099-0001"
 
 #: A cut shows at once, and a loaded machine makes no node late.
 _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.0\n"
 
-#: How long a call waits for its answer. A loaded machine can take longer than the default.
+#: The RPC timeout. A loaded machine can exceed the default.
 _TIMEOUT = f"{DEADLINE_S:.0f}s"
 
 
 class SampleFederation:
-    """The running federation. `at` is the domain whose controller is asked; by default, that of the person's role."""
+    """The running federation. `at` is the domain whose controller is called, by default that of the user's role."""
 
     def __init__(self, federation: LocalFederation, stack: ExitStack) -> None:
         self.federation = federation
@@ -92,7 +92,7 @@ class SampleFederation:
             self._links[plan.domain] = link
 
     def credentials(self, user: str = ADMIN, at: str = "") -> tuple[str, str]:
-        """Returns the controller's address, and the directory of the person's certificate."""
+        """Returns the controller's address, and the directory of the user's certificate."""
         tls = self.federation.certificates.leaf(TOP, Kind.USER, user)
         return self.federation.server(at or ROLES[user][1]), str(tls)
 
@@ -111,7 +111,7 @@ class SampleFederation:
         return self._clients[key]
 
     def console(self, user: str = ADMIN, at: str = "") -> str:
-        """Returns the address, with its key, of a person's console. The first call starts it."""
+        """Returns the address, with its key, of a user's console. The first call starts it."""
         server, tls = self.credentials(user, at)
         name = f"console-{user}-{at or ROLES[user][1]}"
         command = [sys.executable, "-m", "souverix.cli.main", "--server", server, "--tls", tls]
@@ -121,7 +121,7 @@ class SampleFederation:
         return str(wait_until(lambda: re.findall(r"(http://\S+)\n", log.read_text()), name)[0])
 
     def http(self, user: str = ADMIN, at: str = "") -> httpx.Client:
-        """Returns an HTTP client that has opened a person's console."""
+        """Returns an HTTP client that has opened a user's console."""
         address = self.console(user, at)
         client = http_client(address)
         self._stack.enter_context(client).get(address, follow_redirects=False)
@@ -156,15 +156,15 @@ class SampleFederation:
         request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
         for above in (parent, TOP):
             yield self.client(ADMIN, above).call(request).domain.HasField("unreachable_since_time")
-        # All of the above holds at once in a young federation. A cut is an outage only when it is recorded, and the top
-        # lists no other.
+        # A new federation meets the conditions above immediately, but the root lists a partition as an outage only
+        # after it has been recorded.
         listing = outage_pb2.ListOutagesRequest(name=f"domains/{domain}")
         for at in (domain, TOP):
             outages = self.client(ADMIN, at).call(listing).outages
             yield any(not outage.HasField("end_time") for outage in outages)
 
     def request_enrollment(self, domain: str, *nodes: str) -> None:
-        """Has machines ask to join a zone. They do not wait for the approval."""
+        """Sends enrollment requests to a zone, without waiting for their approval."""
         options = ("--needs-approval", "--uses", str(len(nodes)))
         printed = self.ctl(ADMIN, domain)("create", "token", domain, *options).out
         token = re.findall(rf"{domain}\.[0-9a-f]+\.[0-9a-f]{{64}}", printed)[0]
@@ -265,7 +265,7 @@ def _import_advisory(stage: SampleFederation) -> None:
 
 
 def _write_on_both_sides(stage: SampleFederation) -> None:
-    """Makes conflicts: region and zone change the same policies while they are cut off from each other."""
+    """Creates conflicts by changing the same policies at the region and the zone during a partition."""
     for name in CONTESTED:
         policy = f"{HARBOUR}/{name} --node-tag {name} --config app:channel=1 --config app:band=5"
         stage.run(f"create policy {policy} --wait-durable {REGION}", HARBOUR)

@@ -26,7 +26,7 @@ from tools.lab.processes import free_port
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "global"
-#: Groups of each person. The first is domain-admin, the second viewer.
+#: Groups of each user. The first is domain-admin, the second viewer.
 PEOPLE = {"alice": ["noc"], "bob": ["guests"], "mallory": []}
 ROLLOUT = {"name": f"domains/{TOP}/policies/gateway", "back": "/"}
 PAUSE = "/do/pause-rollout"
@@ -45,7 +45,7 @@ class SharedConsole:
 
     @contextmanager
     def browser(self, person: str = "") -> Iterator[httpx.Client]:
-        """A browser, in which the person has signed in."""
+        """A browser, in which the user has signed in."""
         with http_client(self.url, self.roots) as browser:
             if person:
                 sign_in(browser, person)
@@ -58,7 +58,7 @@ def sign_in(browser: httpx.Client, person: str, back: str = "/theme") -> httpx.R
 
 
 def provider_page(browser: httpx.Client, person: str, back: str = "/") -> str:
-    """Begins to sign in, and returns the provider's page, where the person has entered their name."""
+    """Starts a sign-in, and returns the provider's page with the user's name entered."""
     begun = browser.get("/sign-in", params={"back": back}, follow_redirects=False)
     return f"{begun.headers['location']}&user={person}"
 
@@ -176,7 +176,7 @@ def test_each_users_own_roles_are_enforced(shared_console: SharedConsole) -> Non
         shared_console.browser("bob") as bob,
         shared_console.browser("mallory") as mallory,
     ):
-        # In this order, and at the same address: nobody gets a page that was made for somebody else.
+        # Same URL, in this order: no user may get a page that was rendered for another user.
         for browser, status in ((alice, 200), (mallory, 403), (bob, 200), (mallory, 403)):
             page = browser.get("/nodes/n1")
             assert (page.status_code, "Desired and actual" in page.text) == (status, status == 200)
@@ -188,7 +188,7 @@ def test_each_users_own_roles_are_enforced(shared_console: SharedConsole) -> Non
 
 def test_cross_site_form_submission_has_no_effect(shared_console: SharedConsole) -> None:
     def written() -> list[str]:
-        """What the audit log says that alice has changed."""
+        """Returns Alice's changes according to the audit log."""
         entries = shared_console.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
         records = (entry["record"] for entry in entries)
         return [record["action"] for record in records if record["principal"] == "oidc:alice@corp"]

@@ -12,7 +12,7 @@ from tools.lab.waiting import DEADLINE_S
 # Otherwise it waits five seconds, whatever the page's timeout is.
 expect.set_options(timeout=DEADLINE_S * 1000)
 
-#: Returns what keeps people out of a page. All that axe reports would take long to leave the browser.
+#: Returns a page's accessibility violations. Transferring axe's full report from the browser would be slow.
 BARRIERS = """async () => {
   const {violations} = await axe.run({resultTypes: ["violations"]});
   const found = violations.map((each) => `${each.help}: ${each.nodes[0].html}`);

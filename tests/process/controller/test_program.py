@@ -121,7 +121,7 @@ def test_replica_without_its_log_is_live_but_not_ready(
 ) -> None:
     health = f"127.0.0.1:{free_port()}"
     edit_config(create_root_files, "[listen]", f'[listen]\nhealth_address = "{health}"')
-    edit_config(create_root_files, 'kind = "sqlite"', f'endpoints = ["127.0.0.1:{free_port()}"]')  # nobody listens
+    edit_config(create_root_files, 'kind = "sqlite"', f'endpoints = ["127.0.0.1:{free_port()}"]')  # nothing listens
     process = start(start_process, create_root_files)
     process.wait_for_port(int(health.rpartition(":")[2]))
     arguments = ["health", "--config", str(create_root_files.config_path("global"))]

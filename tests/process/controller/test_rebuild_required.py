@@ -98,11 +98,11 @@ async def test_seal_request_succeeds_and_the_rebuilt_state_omits_invalidated_eve
         state: FederationState = replica.state
         assert state.winner(POLICY) is None
         assert state.validity.is_final
-    # From now on what is kept beside the log says the same.
+    # From now on, the files next to the log record the same state.
     async with run_replica(config) as replica:
         await until(lambda: is_leader_of_root(replica), "leadership")
         assert replica.state.winner(POLICY) is None
-    # Without it, a process finds the same in the log, and begins anew at the same addresses.
+    # Without these files, a process derives the same state from the log, and restarts at the same addresses.
     for kept in config.controller.data_dir.glob("store.sqlite*"):
         kept.unlink()
     path = laid_out.config_path("global")

@@ -21,7 +21,7 @@ from tests.unit.controller.nodelink.deposit_steps import deposit, send_buffered_
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, build_report
 from tools.lab.waiting import DEADLINE_S, until
 
-#: What a node is sent that a relay does not read: many times the window of a stream.
+#: The data sent to a node whose relay does not read, which is many times a stream's window.
 FRAMES, FRAME_BYTES = 100, 100_000
 
 
@@ -30,7 +30,7 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
     controller: Controller, relay: ScriptedRelay
 ) -> None:
     [stream] = controller.host.relay_links.streams.values()
-    # More than a connection holds that nobody reads from. Only answers bypass the send window.
+    # More than an unread connection can buffer. Only responses bypass the send window.
     for _ in range(FRAMES):
         stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
     await relay.say(deposit=deposit(build_report(1, "v1")))

@@ -22,5 +22,5 @@ async def test_signing_queue_has_a_size_limit_and_a_timeout(monkeypatch: pytest.
     assert all("signing timed out after" in str(error) for error in late)
     assert "signing requests are already queued" in str(surplus)
     assert "too slow" in queue.problem
-    # Nothing more is signed for those who have given up.
+    # Nothing more is signed for callers that have timed out.
     assert await queue.run(len, begun) <= 1

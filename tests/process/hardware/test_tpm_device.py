@@ -267,7 +267,7 @@ def test_waiting_for_a_tpm_times_out(new_tpm: NewTpm) -> None:
 
 
 def test_character_device_is_retried_until_ready() -> None:
-    """A raw terminal stands for the device, and this test for the TPM: swtpm is always ready."""
+    """A raw terminal simulates the device and the test simulates the TPM, because swtpm is always ready."""
     far, near = os.openpty()
     tty.setraw(near)
     no_handles, one_bank = bytes(9), bytes(8) + b"\1\0\x0b\3\xff\xff\xff"

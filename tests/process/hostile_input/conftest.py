@@ -1,5 +1,5 @@
-"""Two controllers under attack, and a child that the tests play. After each test, the controllers must still serve,
-and nothing but a limited number of audit entries may have changed.
+"""Two controllers under attack from a scripted child. After each test, the controllers must still serve, and only a
+limited number of audit entries may have been added.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ HOSTILE_CONTROL = f"{HOSTILE}-control"
 
 @dataclass
 class AttackedFederation:
-    """The controllers under attack, and what the tests need to play the child."""
+    """The controllers under attack, and the credentials of the scripted child."""
 
     federation: LocalFederation
     root: Clients
@@ -36,7 +36,7 @@ class AttackedFederation:
 
     def positions(self) -> dict[tuple[str, str, str], int]:
         """Returns the number of events in effect at the root: (domain, controller, lane) -> events. Leaves out the
-        audit lane and the played child's own domain.
+        audit lane and the scripted child's own domain.
         """
         found = {}
         for domain in (ROOT, "edge-zone-a1"):
@@ -53,12 +53,12 @@ class AttackedFederation:
         return sum(s.received for s in stream_state if lane_of(s) == "audit")
 
     def forger(self, incarnation: str = "1") -> Forger:
-        """Makes runs with the child's key, which the root knows."""
+        """Builds runs with the child's key, which the root knows."""
         key = Ed25519Signer.load(self.federation.directory / f"{HOSTILE_CONTROL}.pem")
         return Forger(HOSTILE_CONTROL, HOSTILE, key, incarnation)
 
     def child(self) -> HostileChild:
-        """A sync stream of the played child."""
+        """Opens a sync stream as the scripted child."""
         return HostileChild(self.address, HOSTILE_CONTROL, HOSTILE)
 
 

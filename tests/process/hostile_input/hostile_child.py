@@ -91,7 +91,7 @@ class HostileChild:
 
 
 class Forger:
-    """Makes runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
+    """Builds runs with a controller's real key. Each run creates a policy, and continues the stream of the last one."""
 
     def __init__(self, controller: str, domain: str, key: Ed25519Signer, incarnation: str = "1") -> None:
         self._memory = MemoryController(controller, domain, key, incarnation)

@@ -44,7 +44,7 @@ METHODS = [
     for method in service.methods
 ]
 
-#: What a caller may be told. Never UNKNOWN, INTERNAL or UNAVAILABLE, nor silence.
+#: The acceptable status codes. UNKNOWN, INTERNAL, UNAVAILABLE and timeouts are failures.
 CLEAN = {
     grpc.StatusCode.ABORTED,
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -59,7 +59,7 @@ CLEAN = {
 #: These begin with what is there, which may be nothing.
 WATCHES = ("WatchConflicts", "WatchAuditEntries")
 
-#: A stream that said nothing for so long, and was not refused, was taken.
+#: A stream counts as accepted if it stays silent for this long without an error.
 QUIET_S = 1.0
 
 BAD_TEXTS = (
@@ -73,14 +73,14 @@ BAD_TEXTS = (
     "x" * 100_000,
 )
 
-#: An event of this many bytes is too large whatever it is of.
+#: This size exceeds the limit for every event type.
 TOO_LARGE = 300 * 1024
 
 
 def _call(
     attacked: AttackedFederation, method: MethodDescriptor, data: bytes, quiet_s: float = DEADLINE_S
 ) -> grpc.RpcError | None:
-    """Sends bytes to a method; the refusal, or None when it answered, or was a watch and said nothing for `quiet_s`."""
+    """Sends raw bytes to a method. Returns the error, or None after a response or `quiet_s` of a silent watch."""
     with grpc.insecure_channel(attacked.address, options=[("grpc.max_send_message_length", -1)]) as channel:
         path = f"/{method.containing_service.full_name}/{method.name}"
         try:
@@ -259,5 +259,5 @@ def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: AttackedF
         with pytest.raises(grpc.RpcError):
             attacked.root.update_policy(ROOT, f"no-such-policy-{number}", "v1")
     written = attacked.audit_entries() - before
-    # Refusals of the test before may be written only now, so two bursts can meet.
+    # The previous test's rejections may be written only now, so two bursts can overlap.
     assert written <= 2 * REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)

@@ -17,7 +17,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 
 def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
-    """Waits to be sent away for this reason; the message."""
+    """Waits for a goodbye frame with this reason, and returns its message."""
     goodbye = child.wait_for("goodbye").goodbye
     assert goodbye.reason == reason, goodbye
     assert list(child.frames()) == []
@@ -134,7 +134,7 @@ def test_replayed_runs_are_acknowledged_and_applied_once(attacked: AttackedFeder
     assert held == [held[0]] * 3
     assert held[0][0] == 2
     assert attacked.root.policy_version(HOSTILE, "replayed") == "forged"
-    # The same number again, with other contents: a fork. It has no effect, and the first stands.
+    # Reusing a sequence number with different content is a fork. It has no effect, and the first event remains.
     fork = attacked.forger().run(HOSTILE, "forked")
     with attacked.child() as child:
         child.begin()

@@ -84,7 +84,7 @@ async def test_controller_from_the_wrong_domain_is_rejected(
 async def test_sibling_cannot_impersonate_another_domains_controller(
     certificate_tree: CertificateTree, node: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Even with its authority in hostile hands: the certificate of that authority does not permit the name."""
+    """This holds even if the sibling's CA is compromised, because its name constraints exclude the name."""
     monkeypatch.setattr(IssuingCa, "_check_permitted", lambda *_: None)
     false_name = x509.DNSName(node.controller_name())
     monkeypatch.setattr(IssuingCa, "_server_names", lambda *_: [false_name])
@@ -146,7 +146,7 @@ async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_
 
 
 def test_grpc_is_reconfigured_only_when_the_certificate_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is given replaces what handshakes under way are using."""
+    """Reconfiguring replaces the credentials that handshakes in progress are using."""
 
     def credentials(chain: bytes) -> Any:
         return SimpleNamespace(key_pem=b"key", chain_pem=chain, roots_pem=b"roots")

@@ -1,4 +1,4 @@
-"""Follows the links of a console, and takes its pages apart."""
+"""Crawls a console and parses its pages."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class Document(HTMLParser):
         self.elements: set[tuple[str, str]] = set()
         #: The key and the text of each figure.
         self.figures: list[tuple[str, str]] = []
-        #: All texts that are not the data of users.
+        #: All strings except user data.
         self.words: list[str] = []
-        #: Those of them that are neither figures, nor times, nor sentences of the API.
+        #: The strings that are not marked as a figure, a time or an API message.
         self.unmarked: list[str] = []
         self._open: list[tuple[str, dict[str, str]]] = []
         if "html" in response.headers.get("content-type", ""):

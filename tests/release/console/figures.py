@@ -1,4 +1,4 @@
-"""Computes the figures of the console's pages from the API, with requests of its own.
+"""Recomputes the figures on console pages with independent API requests.
 
 Where the API can list what a figure counts, the list is counted, and the API's own sums are not used.
 """
@@ -29,7 +29,7 @@ MESSAGES = {
     for name, value in vars(import_module(module.name)).items()
 }
 
-#: The methods of lists whose names do not tell them.
+#: The list methods that cannot be derived from the list's name.
 _LISTS = {"tokens": "ListJoinTokens"}
 
 
@@ -46,7 +46,7 @@ class Figures:
         name, _, query = key.partition("?")
         try:
             return float(getattr(self, name)(**dict(parse_qsl(query))))
-        except (IndexError, StopIteration):  # What was counted is gone, so no text agrees.
+        except (IndexError, StopIteration):  # The counted resource is gone, so no value can match.
             return math.nan
 
     def _ask(self, method: str, **fields: Any) -> Any:
@@ -323,7 +323,7 @@ def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
 
 
 def agrees(text: str, expected: float) -> bool:
-    """Returns whether a text is this count, or this share as far as it has digits."""
+    """Returns whether a string shows this count, or this share at the displayed precision."""
     number = text.removesuffix(" %")
     if number == text:
         return text == f"{expected:,.0f}"

@@ -23,7 +23,7 @@ from tests.release.console.figures import MESSAGES, Figures, agrees
 from tools.lab.browser import PHONE, WIDE
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-#: Who looks, at which controller, and whether the harbour is cut off.
+#: The user, the controller, and whether the harbour is partitioned.
 VISITS = {
     "fleet": (ADMIN, TOP, False),
     "zone at the top": (HARBOUR_ADMIN, TOP, False),
@@ -60,7 +60,7 @@ class Visit(NamedTuple):
     http: httpx.Client
     client: Client
     pages: list[Document]
-    #: What the audit log has recorded as refused meanwhile.
+    #: The denials that the audit log recorded during the crawl.
     refusals: list[str]
 
 

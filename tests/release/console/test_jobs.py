@@ -56,7 +56,7 @@ class Zone(NamedTuple):
 
 
 class Job:
-    """One job of a person. It begins on the first screen."""
+    """One user task, which starts on the home page."""
 
     def __init__(self, page: Page) -> None:
         self.page, self.main = page, page.get_by_role("main")
@@ -303,7 +303,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
 
 @pytest.fixture(scope="module")
 def bound_site(stage: SampleFederation) -> SampleFederation:
-    """The mine is cut off, and may neither change policies nor set versions alone."""
+    """The mine is partitioned, and has no autonomy to change policies or versions."""
     stage.heal(MINE)
     stage.run(f"set authority {MINE} --autonomy isolated --reason unstaffed", REGION)
     wait_until(lambda: "unstaffed" in str(stage.run(f"get domain {MINE}", MINE)), "limits")

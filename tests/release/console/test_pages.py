@@ -195,7 +195,7 @@ def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: Sa
         addresses.add(next_step_link(item, HERE).url)
     browser = stage.http(HARBOUR_ADMIN)
     for address in addresses:
-        # A form without its node asks the controller nothing, and so leaves no refusal in the audit log.
+        # A form without its node asks the controller nothing, and so leaves no rejection in the audit log.
         page = browser.get(re.sub(r"\?name=.*", "", address))
         assert page.status_code == 200, address
         assert "/do/" in address or ' aria-invalid="true"' not in page.text, address

@@ -72,7 +72,7 @@ class Cluster:
         return done.stdout
 
     def add(self, member: EtcdProcess) -> None:
-        """Adds a member. An etcd refuses it until its members have been connected for five seconds."""
+        """Adds a member. An etcd rejects it until its members have been connected for five seconds."""
         words = ("member", "add", member.name, f"--peer-urls={member.peer_url}")
         wait_until(lambda: not self._call(words, self.running).returncode, "room for a new member")
 
@@ -91,7 +91,7 @@ class Cluster:
         return subprocess.run(command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, check=False)
 
     def status(self, member: EtcdProcess) -> dict[str, Any]:
-        """Returns what a member says of itself."""
+        """Returns a member's self-reported status."""
         [answer] = json.loads(self.etcdctl("endpoint", "status", "--write-out=json", at=[member]))
         status: dict[str, Any] = answer["Status"]
         return status
@@ -145,7 +145,7 @@ def wait_for_writes(load: PolicyLoad) -> None:
 
 
 def check_refusals(load: PolicyLoad) -> None:
-    """Each error that a caller got names its reason, says what to do, and when."""
+    """Checks that each client error gives its reason, a remedy and a retry time."""
     for error in load.refusals:
         assert error_reason(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
         status = rpc_status.from_call(error)  # type: ignore[arg-type]
@@ -179,7 +179,7 @@ def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation
 
 @pytest.fixture
 def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
-    """Clients write during the whole test. At its end, they still can, and all that was acknowledged is there."""
+    """Writes throughout the test. Finally checks that writes still work and no acknowledged write is lost."""
     with PolicyLoad(federation, DOMAIN) as load:
         wait_for_writes(load)
         yield load

@@ -69,14 +69,14 @@ _INTEGERS = {
 
 
 class Vocabulary:
-    """Words that the controller knows: given ones for all fields, and learnt ones for fields of the same name."""
+    """Strings that the controller knows: seed words for all fields, and response values for same-named fields."""
 
     def __init__(self, words: Iterable[str]) -> None:
         self._words = list(words)
         self._learnt: dict[str, list[str]] = {}
 
     def learn(self, message: Message) -> None:
-        """Remembers the texts in an answer by field name. `next_page_token` is also used as `page_token`."""
+        """Remembers the strings in an answer by field name. `next_page_token` is also used as `page_token`."""
         for field, value in message.ListFields():
             values = value if field.is_repeated else [value]
             if field.type == FieldDescriptor.TYPE_MESSAGE:
@@ -97,7 +97,7 @@ class Vocabulary:
 
 
 class RequestMaker:
-    """Makes random requests."""
+    """Generates random requests."""
 
     def __init__(self, rng: random.Random, vocabulary: Vocabulary) -> None:
         self._chance = rng

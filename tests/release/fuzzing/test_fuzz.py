@@ -41,7 +41,7 @@ CHILD = "edge-zone-a1"
 #: A unary call that takes longer hangs. It waits behind a call of each other method, on a machine that may be loaded.
 HANG_S = DEADLINE_S
 
-#: A stream that says nothing for so long was taken.
+#: A stream counts as accepted if it stays silent for this long.
 QUIET_S = 0.15
 
 #: The caller's deadline of one call in ten: the controller must bear being left alone.
@@ -62,13 +62,13 @@ CLEAN = {
     grpc.StatusCode.DATA_LOSS,  # an uploaded payload that does not match its digest
 }
 
-#: A write that is another controller's to make cannot be passed on while it is away, and payloads cannot be fetched.
+#: While a peer is offline, writes cannot be forwarded to it, and payloads cannot be fetched.
 UNAVAILABLE_FOR = {"LINK_DOWN", "PAYLOAD_UNAVAILABLE", "TUNNEL_FAILED"}
 
 
 @dataclass
 class Tally:
-    """What came back."""
+    """Counts the outcomes of calls."""
 
     answered: int = 0
     refused: int = 0
@@ -86,7 +86,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 
 
 def methods_of(address: str) -> list[MethodDescriptor]:
-    """Every method the controller tells of."""
+    """Returns every method that the controller advertises."""
     with grpc.insecure_channel(address) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
@@ -94,7 +94,7 @@ def methods_of(address: str) -> list[MethodDescriptor]:
 
 
 def populate(clients: Clients) -> list[str]:
-    """Gives the controller something to be asked about; the words that name it."""
+    """Creates sample resources, and returns their names for use in requests."""
     clients.create_policy(DOMAIN, "p1", "v1")
     for node in ("n1", "n2"):
         request = node_pb2.CreateNodeRequest(domain=DOMAIN, node_id=node)
@@ -202,7 +202,7 @@ async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], 
 
 
 def count_audited_denials(clients: Clients) -> int:
-    """Audit entries of refused attempts."""
+    """Returns the number of denials in the audit log."""
     rejection = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
     count, token = 0, ""
     while True:
@@ -230,9 +230,9 @@ def test_every_method_tolerates_arbitrary_input(federation: LocalFederation, see
         log = controller.log_path.read_text()
         assert '"level": "error"' not in log, again + log[-4000:]
         audited = count_audited_denials(clients)
-        # The time ends here, because the controller can refuse a call after its caller has given up.
+        # The time ends here, because the controller can reject a call after its caller has given up.
         assert 0 < audited <= REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)
         clients.create_policy(DOMAIN, "afterwards", "v1")
-    # Both kinds must come back: what is always refused, or never, tries nothing.
+    # Both outcomes must occur. A fuzzer whose requests are always or never rejected tests nothing.
     assert tally.answered > len(methods)
     assert tally.refused > len(methods)

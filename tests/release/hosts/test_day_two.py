@@ -69,7 +69,7 @@ class Fleet:
         self._directory = directory
 
     def write_in(self, *domains: str) -> None:
-        """Has the writes go to these domains, and waits until each has acknowledged one."""
+        """Directs the writes to these domains, and waits until each has acknowledged one."""
         (self._directory / "domains").write_text(" ".join(domains))
         earlier = self.acknowledged()
         wait_until(
@@ -209,7 +209,7 @@ def test_domain_and_root_cas_are_rotated_while_a_node_is_offline(fleet: Fleet) -
 
 
 def test_site_moves_to_another_region(fleet: Fleet) -> None:
-    # The new root has made all links begin anew. The state of a link further down is unknown for some seconds then.
+    # The root rotation has restarted all links, so downstream link states are unknown for a few seconds.
     dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)
     fleet.play("operate/domains.md#move-a-site")

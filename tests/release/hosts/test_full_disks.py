@@ -29,7 +29,7 @@ DISK_BYTES = {"sqlite": 12 * MIB, "embedded": 220 * MIB}
 #: The state of the node is reported twice a second, even if nothing has changed.
 OFTEN = ("--report-interval", "0.5", "--max-report-age", "0.01")
 
-#: Policies that may still be taken on a disk without room: what files hold already is written to.
+#: The number of policies that a full disk may still accept, because files have space already allocated.
 MAX_TAKEN = 500
 
 
@@ -72,7 +72,7 @@ def disk_fault(request: pytest.FixtureRequest, federation: LocalFederation) -> R
 
 
 def try_write(client: Clients, policy: str) -> str:
-    """Reason of the refusal of a write; empty: it was taken."""
+    """Returns a write's rejection reason, or an empty string if it was accepted."""
     try:
         client.create_policy(DOMAIN, policy, "1")
     except grpc.RpcError as error:

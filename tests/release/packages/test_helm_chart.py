@@ -51,7 +51,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iter
 
 
 def objects(helm: Path, example: str, *options: str) -> Mapping[tuple[str, str], Any]:
-    """What the chart makes of an example, by kind and name."""
+    """Renders the chart with an example's values, and returns the objects by kind and name."""
     text = call(helm, "template", "x", CHART, "--values", EXAMPLES[example], *options)
     return {(document["kind"], document["metadata"]["name"]): document for document in yaml.safe_load_all(text)}
 

@@ -76,7 +76,7 @@ assert ssl.create_default_context().get_ca_certs() == of_host != []
 assert next(pathlib.Path(sys.prefix).glob("lib/*/site-packages/grpc/**/roots.pem")).samefile(sys.argv[1])
 """
 
-#: A controller with its authority in SoftHSM, and a host from an image, with swtpm in the place of its TPM.
+#: A controller with its CA key in SoftHSM, and an imaged host that uses swtpm as its TPM.
 USE_HARDWARE_KEYS = r"""
 set -eux
 cd /root
@@ -139,7 +139,7 @@ RED_HAT_CA = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 @pytest.fixture(scope="module")
 def shared_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Has the packages that `make packages` built."""
+    """A directory with the packages that `make packages` built."""
     packages = {package.name.partition("_")[0]: package for package in built_packages()}
     directory = tmp_path_factory.mktemp("shared")
     for name in NAMES:
@@ -148,7 +148,7 @@ def shared_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def make_older(package: Path, target: Path) -> None:
-    """Makes version 0.0.1 of a package, with a file that the present version does not have."""
+    """Builds version 0.0.1 of a package, with a file that the present version does not have."""
     content = target.with_suffix("")
     subprocess.run(["dpkg-deb", "--raw-extract", package, content], check=True)
     control = content / "DEBIAN" / "control"
@@ -257,7 +257,7 @@ def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine
     places = ("/etc", "/opt", "/usr/bin", "/usr/lib/systemd", "/var/lib")
     left = machine.run("find", *places, "-name", "*souverix*")
     assert left.split() == ["/etc/souverix"]
-    # Nobody could make these keys again.
+    # These keys cannot be recreated.
     assert machine.run("ls", "/etc/souverix").split() == [
         "genesis.bin", "root.pem", "zone.pem", "zone.toml",
     ]  # fmt: skip

@@ -70,7 +70,7 @@ def write_in_sandbox(unit: Path, tree: Path, *directories: Path) -> subprocess.C
 
 @pytest.fixture(scope="module", autouse=True)
 def _namespaces() -> None:
-    """Skips where the machine lets nobody make a mount namespace."""
+    """Skips the test if mount namespaces are unavailable."""
     try:
         made = subprocess.run(["unshare", "--map-root-user", "--mount", "true"], capture_output=True, check=False)
     except FileNotFoundError:

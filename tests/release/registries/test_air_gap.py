@@ -40,7 +40,7 @@ class Gap:
         self._trips = 0
 
     def carry(self, source: Ctl, to: str) -> str:
-        """Exports a bundle and imports it. Returns what `bundle inspect` says of it."""
+        """Exports and imports a bundle. Returns the output of `bundle inspect`."""
         stick = self._new_stick()
         source("bundle", "export", "--to", f"{to}-control", "--out", str(stick))
         files = [str(file) for file in stick.iterdir()]
@@ -95,7 +95,7 @@ class Gap:
         return self.component()
 
     def running(self) -> str:
-        """What the container itself finds in its image."""
+        """Returns the image content that the running container sees."""
         return self.machine.call("podman", "exec", "web", "cat", "/what").stdout
 
     def _new_stick(self) -> Path:
@@ -147,7 +147,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     assert image_id[:19] in described
     assert "build" in described
 
-    # The moved tag is no new 2.0, and a container that somebody makes from it is put right.
+    # The moved tag does not redefine 2.0, and a container that is created from it manually is corrected.
     moved = gap.top("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
     assert "if the tag was moved" in moved.err
     gap.top("set", "domain", TOP, "--drift-correction", "correct")

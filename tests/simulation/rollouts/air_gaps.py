@@ -39,7 +39,7 @@ class _Bundle(NamedTuple):
 
 
 class AirGaps:
-    """Plays the history on a fleet that is at rest and has finished its rollouts. Raises `InvariantViolated`."""
+    """Runs the history on a fleet that is at rest and has finished its rollouts. Raises `InvariantViolated`."""
 
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._users, self._world = rollouts, rollouts.users, rollouts.fleet.world
@@ -50,7 +50,7 @@ class AirGaps:
         self._sites: list[str] = []
 
     def play(self, version: int) -> None:
-        """Plays the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
+        """Runs the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
         world, rollouts = self._world, self._rollouts
         domains = [
             other_domain for other_domain in self._tree.list_subtree(ROOT) if self._is_self_managed(other_domain)

@@ -68,7 +68,7 @@ class Policy(NamedTuple):
 
 @dataclass(slots=True)
 class Edit:
-    """What a user wrote as one revision, and what became of it."""
+    """A user's revision and its outcome."""
 
     #: None: the policy was deleted.
     spec: policy_pb2.PolicySpec | None

@@ -37,7 +37,7 @@ class TheftRecord:
     streams: set[StreamId] = field(default_factory=set)
     #: The streams of other writers in which the thief has altered a run.
     altered_streams: set[StreamId] = field(default_factory=set)
-    #: The citations that the thief has made up.
+    #: The citations that the thief has forged.
     claims: list[tuple[Key, Dot]] = field(default_factory=list)
     #: For each revocation, by its unique reason: the principals of the thief's writes that may stay valid.
     kept: dict[str, set[str]] = field(default_factory=dict)

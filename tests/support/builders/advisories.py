@@ -1,4 +1,4 @@
-"""The cases of `tests/advisory_cases`, and invented advisories."""
+"""Reads the cases in `tests/advisory_cases`, and builds synthetic advisories."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def read_case(name: str) -> bytes:
 
 
 def osv_affected(ecosystem: str, name: str, events: str, **fields: Any) -> dict[str, Any]:
-    """Returns an entry of a record. `events` is a text such as "introduced=0 fixed=1.2"."""
+    """Returns an `affected` entry of an OSV record. `events` is a string such as "introduced=0 fixed=1.2"."""
     pairs = (event.split("=") for event in events.split())
     ranges = [{"type": "ECOSYSTEM", "events": [{kind: version} for kind, version in pairs]}]
     return {"package": {"ecosystem": ecosystem, "name": name}, "ranges": ranges, **fields}

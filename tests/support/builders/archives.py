@@ -1,4 +1,4 @@
-"""Makes the archives of releases."""
+"""Builds release archives."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 
 def tar_of(files: Mapping[str, str]) -> bytes:
-    """Returns an archive with these texts, by their paths."""
+    """Returns a tar archive, given the content of each file by path."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
         for path, text in files.items():

@@ -1,6 +1,4 @@
-"""The certificate authorities of a small federation, and certificates for anyone in it. They are real, and created
-once per test run.
-"""
+"""Real CAs and certificates for a small federation, created once per test run."""
 
 from __future__ import annotations
 
@@ -32,13 +30,13 @@ ON_LOOPBACK = ServerNames(dns=(), ip=("127.0.0.1", "::1"))
 
 
 def create_child_ca(above: IssuingCa, domain: str, at: datetime, generation: int = 0) -> IssuingCa:
-    """Creates the authority of a domain below another one."""
+    """Creates a child domain's CA."""
     key = new_tls_key()
     return IssuingCa(key, (above.issue_ca(key.public_key(), domain, at, generation=generation), *above.certificates))
 
 
 class CertificateTree:
-    """The root, an authority for each domain, and certificates in directories below `directory`."""
+    """A root CA, a CA for each domain, and leaf certificates in subdirectories of `directory`."""
 
     def __init__(self, directory: Path, domains: Mapping[str, str] = TREE) -> None:
         self.made_at = datetime.now(UTC)

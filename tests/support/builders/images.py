@@ -1,4 +1,4 @@
-"""Makes small container images, as the blobs that a registry would hold."""
+"""Builds small container images as registry blobs."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from souverix.trust.keys import new_tls_key, to_pem
 
 
 class Signer:
-    """A person or a build with a key of P-256."""
+    """A user or build system with a P-256 signing key."""
 
     def __init__(self, name: str) -> None:
         self.name, self.key = name, new_tls_key()

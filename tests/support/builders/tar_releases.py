@@ -1,4 +1,4 @@
-"""Releases of a made-up component as tar files. Each differs from the one before in a few bytes."""
+"""Builds a sample component's releases as tar files. Consecutive releases differ in a few bytes."""
 
 from __future__ import annotations
 

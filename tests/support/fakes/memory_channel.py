@@ -71,7 +71,7 @@ class Status(NamedTuple):
 
 
 class CallDetails(NamedTuple):
-    """What an interceptor knows of a call."""
+    """The call details that an interceptor receives."""
 
     method: str
     invocation_metadata: Pairs
@@ -259,13 +259,13 @@ class MemoryLink:
         self.heal()
 
     def cut(self) -> None:
-        """Ends all calls, and refuses new ones."""
+        """Aborts all calls, and rejects new ones."""
         _servers.pop(self.address, None)
         while self._calls:
             self._calls.pop().give_up(Status(Code.UNAVAILABLE, "the link is cut"))
 
     def heal(self) -> None:
-        """Takes calls again."""
+        """Accepts calls again."""
         _servers[self.address] = self
 
     def begin(self, method: str, context: Context) -> None:
@@ -599,7 +599,7 @@ class BlockingCall:
 
 
 class BlockingMethod:
-    """Makes calls that have one response."""
+    """A blocking method with a unary response."""
 
     def __init__(self, begin: Callable[..., BlockingCall]) -> None:
         self._begin = begin

@@ -50,7 +50,7 @@ class MemoryStore:
         return fresh
 
     def record_commit(self, applied: AppliedCommit) -> None:
-        """Takes note of a commit."""
+        """Records a commit."""
         assert self._recorder is not None
         self._recorder.record_commit(applied)
         self._dirty.update((key.domain, key.subject) for key in applied.keys)

@@ -23,7 +23,7 @@ AuthContext = dict[str, list[bytes]]
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the `ssl` module has no name.
 _NO_CHECK_TIME = 0x200000
 
-#: All that a gRPC client learns when the server rejects its certificate.
+#: The only detail that a gRPC client gets when the server rejects its certificate.
 CLOSED_BY_SERVER = "Socket closed"
 
 

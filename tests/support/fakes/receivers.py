@@ -1,4 +1,4 @@
-"""Receivers of webhooks and of syslog on 127.0.0.1, which can be away for a time."""
+"""Webhook and syslog receivers on 127.0.0.1, which tests can take offline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECRET_LINE = f"whsec_{base64.b64encode(SECRET).decode()}\n"
 
 
 class _Receiver:
-    """A server in a thread. Use it as a context manager; it keeps its port when it is away."""
+    """A server in a thread. Use it as a context manager. It keeps its port while offline."""
 
     def __init__(self) -> None:
         self.port = free_port()
@@ -61,11 +61,11 @@ class WebhookReceiver(_Receiver):
     def __init__(self) -> None:
         super().__init__()
         self.secret = SECRET
-        #: What it answers to valid messages.
+        #: The HTTP status for valid messages.
         self.status = 204
         #: (id, type, id of the item) of each accepted message, in order.
         self.accepted: list[tuple[str, str, str]] = []
-        #: The bodies of all valid messages, also of refused ones.
+        #: The bodies of all valid messages, also of rejected ones.
         self.bodies: list[Any] = []
 
     @property

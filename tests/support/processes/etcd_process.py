@@ -96,7 +96,7 @@ class EtcdProcess:
         self.start()
 
     def join(self, members: Sequence[EtcdProcess], state: str) -> None:
-        """Makes it one of several members when it starts with no data. `state` of the cluster: "new" or "existing"."""
+        """Configures cluster membership for a start without data. `state` is "new" or "existing"."""
         urls = ",".join(f"{member.name}={member.peer_url}" for member in members)
         self._cluster = [f"--initial-cluster={urls}", f"--initial-cluster-state={state}"]
 

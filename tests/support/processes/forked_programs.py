@@ -37,7 +37,7 @@ _context.set_forkserver_preload(["__main__", __name__, "tests.support.processes.
 
 
 class ForkedProcess:
-    """What tests use of `subprocess.Popen`."""
+    """The subset of `subprocess.Popen` that tests use."""
 
     def __init__(self, process: ForkServerProcess) -> None:
         self._process = process
@@ -77,7 +77,7 @@ class ForkedProcess:
 def start_process(
     directory: Path, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> RunningProcess:
-    """Does the same as `tools.lab.processes.start_process`."""
+    """A forking replacement for `tools.lab.processes.start_process`."""
     if not _is_ours(command):
         return local_processes.start_process(directory, name, command, environment)
     log_path = directory / (name.replace("/", "-") + ".log")

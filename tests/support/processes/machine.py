@@ -1,4 +1,4 @@
-"""A machine of its own for tests that install software or start services, made from namespaces of this one.
+"""An isolated machine, built from Linux namespaces, for tests that install software or start services.
 
 It has the files of this machine, or another root. Its changes to them are kept apart, and its processes and mounts end
 with it. It runs a real systemd, and has the network of this machine, or an address in a network of several. All this
@@ -65,7 +65,7 @@ rm -f var/lib/man-db/auto-update
 pivot_root . srv
 umount --lazy /srv
 if [ $# -gt 0 ]; then
-    # With these settings, apt would parse its lists anew at each call, and index the programs of desktops.
+    # With these settings, apt would parse its lists again at each call, and index the programs of desktops.
     rm -f /etc/apt/apt.conf.d/docker-clean /etc/apt/apt.conf.d/50appstream
     apt-get -qq update
     DEBIAN_FRONTEND=noninteractive apt-get -qq install --yes --no-install-recommends "$@"
@@ -76,7 +76,7 @@ exec ${NETWORK:+nsenter "--net=$NETWORK"} env --ignore-environment container=tes
 
 
 class Network:
-    """A switch without a way out. Each address, all of one /24, is in a network namespace of its own."""
+    """An isolated /24 network, in which each address has its own network namespace."""
 
     def __init__(self, *addresses: str) -> None:
         self._addresses = addresses
@@ -105,7 +105,7 @@ class Network:
         return Path(f"/proc/{self._processes[address].pid}/ns/net")
 
     def give(self, address: str) -> None:
-        """Gives a namespace its address."""
+        """Assigns an address to its namespace."""
         self._ip(address, f"address add {address}/24 dev eth0")
 
     def take(self, address: str) -> None:
@@ -240,7 +240,7 @@ class Machine:
         self.run("sh", "-c", 'mkdir -p "$(dirname "$0")" && printf %s "$1" > "$0"', path, text)
 
     def change_boot_id(self) -> None:
-        """Lets the machine's programs believe that it has restarted."""
+        """Changes the boot ID, so that the machine's programs detect a reboot."""
         boot_id = self._shared / "boot-id"
         if not boot_id.exists():
             boot_id.touch()

@@ -129,12 +129,12 @@ class SignedImage(NamedTuple):
     #: HOST/REPOSITORY:TAG. Tests leave this repository as it is.
     reference: str
     signatures: list[bytes]
-    #: What syft found, by architecture. Each is attested for its manifest.
+    #: The SBOMs from syft, by architecture. Each is attested for its manifest.
     sboms: dict[str, Path]
 
 
 def sign_images(registry: Registry, cosign: Cosign, syft: Path, directory: Path) -> dict[int, SignedImage]:
-    """Makes two versions of an image, which share a layer: 2.0 with cosign 2 and CycloneDX, 3.0 with 3 and SPDX."""
+    """Builds two versions of an image, which share a layer: 2.0 with cosign 2 and CycloneDX, 3.0 with 3 and SPDX."""
     formats = {2: ("cyclonedx-json", "cyclonedx"), 3: ("spdx-json", "spdxjson")}
     images = {}
     for major, (form, kind) in formats.items():
@@ -160,7 +160,7 @@ def sign_images(registry: Registry, cosign: Cosign, syft: Path, directory: Path)
 
 
 def _system_files(architecture: str) -> dict[str, bytes]:
-    """What makes syft see Debian 12 with the packages `sample-0` and so on, each in version 1.0-1."""
+    """Returns files that syft detects as Debian 12 with the packages `sample-0` and so on, in version 1.0-1."""
     status = "".join(
         f"Package: sample-{number}\nStatus: install ok installed\nArchitecture: {architecture}\n"
         f"Maintainer: Nobody <nobody@example.org>\nVersion: 1.0-1\nDescription: A sample\n\n"

@@ -1,4 +1,4 @@
-"""Hosts that an operator reaches by SSH: machines of a network without a way out, with nothing of ours installed."""
+"""SSH hosts on an isolated network, without Souverix installed."""
 
 from __future__ import annotations
 

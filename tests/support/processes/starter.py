@@ -51,7 +51,7 @@ class RunningProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process ID."""
         return self._process.pid
 
     def is_running(self) -> bool:

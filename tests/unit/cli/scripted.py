@@ -193,7 +193,7 @@ def load_verbs(group: click.Group) -> dict[str, click.Command]:
 
 
 async def completions(line: str, typed: str) -> list[str]:
-    """What a shell offers for a word that begins with `typed`, after the words of `line`."""
+    """Returns the shell completions for the prefix `typed`, after the words in `line`."""
     shell = ShellComplete(program, {}, PROGRAM, "")
     offered = await asyncio.to_thread(shell.get_completions, line.split(), typed)
     return [item.value for item in offered]

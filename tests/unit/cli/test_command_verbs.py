@@ -35,7 +35,7 @@ def step(number: int, state: str) -> command_pb2.WatchDeliveriesResponse:
 
 
 def script_end(controller: ScriptedController, *states: str, done: bool = True) -> None:
-    """Has the controller show a command whose deliveries are in these states."""
+    """Scripts a command whose deliveries are in these states."""
     counts = {state.lower(): states.count(state) for state in states}
     command = build_command(len(states), done=done, **counts)
     controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=command))

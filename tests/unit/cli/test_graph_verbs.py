@@ -152,7 +152,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(controller: Scripted
             _step(edge=healed),
             _level("t2"),
         ],
-        # It does not know the place: all anew, without the second node.
+        # The controller cannot resume, so it resends everything, without the second node.
         [
             *(_step(vertex=vertex) for vertex in again.vertices[:2]),
             *(_step(edge=edge) for edge in again.edges[:1]),

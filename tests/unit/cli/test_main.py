@@ -50,7 +50,7 @@ def command_at(path: tuple[str, ...]) -> click.Command:
 
 
 def examples(command: click.Command) -> list[str]:
-    """Lines of a help text that can be typed as they stand, without what the shell does with them."""
+    """Returns the runnable examples in a help text, without their shell syntax."""
     lines = [line.strip() for line in (command.help or "").splitlines()]
     typed = [line for line in lines if line.startswith(f"{PROGRAM} ")]
     return [re.split(r" [|>#] |  +#", line)[0] for line in typed]
@@ -65,7 +65,7 @@ async def test_every_help_page_has_valid_examples() -> None:
             if path[:1] == ("config",) and result.exit_code == ExitCode.OK:
                 continue  # It needs no server.
             assert result.exit_code == ExitCode.USAGE, example
-            # It ends where its server, its file or an abbreviated id is missing; wrong usage begins otherwise.
+            # The command fails on a missing server, file or abbreviated ID. Usage errors have a different prefix.
             assert result.err.startswith("error: "), result.err
 
 

@@ -88,7 +88,7 @@ async def test_renewal_during_root_rotation_trusts_both_roots(workdir: Path) -> 
         await pki(*issue)
         assert (workdir / "alice/roots.pem").read_bytes() == old + new
     assert "is valid and chains" in (await pki("inspect", "alice")).err
-    # A newcomer trusts what its authority's directory does.
+    # A new member trusts the roots in its CA's directory.
     (workdir / "ca-region-a/roots.pem").write_bytes(new + old)
     await pki("issue", "user", "bob", "--ca-dir", "ca-region-a", "--out", "bob")
     assert (workdir / "bob/roots.pem").read_bytes() == new + old

@@ -41,7 +41,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
 
 
 class Person:
-    """Somebody whose certificate was issued `age` of its lifetime ago."""
+    """A user whose certificate has used the fraction `age` of its lifetime."""
 
     def __init__(self, zone: EnrollmentHarness, age: float, name: str = "alice") -> None:
         self.directory = zone.federation.directory / f"{name}-{age}"

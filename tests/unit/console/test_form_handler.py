@@ -13,7 +13,7 @@ from souverix.v1 import enrollment_pb2, node_pb2
 
 
 class Controller(AsyncClient):
-    """Has a node with a label of two lines, and creates tokens."""
+    """A fake controller that has a node with a two-line label, and creates tokens."""
 
     def __init__(self) -> None:
         super().__init__(Context(server="127.0.0.1:1"))

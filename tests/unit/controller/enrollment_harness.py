@@ -60,7 +60,7 @@ class EnrollmentHarness:
         return secret
 
     async def enroll(self, token: str, node: str, key: TlsKey) -> join_pb2.EnrollResponse:
-        """Makes one call of a new machine."""
+        """Sends one enrollment request as a new machine."""
         request = join_pb2.EnrollRequest(token=token, node=node, request=new_csr(key))
         reply: join_pb2.EnrollResponse = await self.join.Enroll(request, timeout=DEADLINE_S)
         return reply
@@ -70,7 +70,7 @@ class EnrollmentHarness:
         return [record for record in records if record.action == action]
 
     def refused(self) -> list[str]:
-        """Returns the reasons of refused enrollments in the audit log."""
+        """Returns the reasons of rejected enrollments in the audit log."""
         return [
             item.write.body().reason for item in self.replica.state.audits if "JoinService" in item.write.body().action
         ]

@@ -14,7 +14,7 @@ from controller.eventlog.sqlite_log import SqliteLeadershipLease, SqliteLog
 
 
 class LeasedLog(SqliteLog):
-    """A SQLite log that keeps its leases, so that a test can take a leadership away."""
+    """A SQLite log that records its leases, so that a test can revoke leadership."""
 
     def __init__(self, path: Path, fresh_identity: str) -> None:
         super().__init__(path, fresh_identity)

@@ -16,7 +16,7 @@ def invoke(*arguments: str | Path) -> Result:
 
 @pytest.fixture
 def genesis_dir(tmp_path: Path) -> Path:
-    """The files of a new federation, made as the help says."""
+    """A directory with a new federation's files, created by following the command's help."""
     root_key = invoke("keygen", "--out", tmp_path / "root.pem")
     assert root_key.exit_code == 0
     assert invoke("keygen", "--out", tmp_path / "global.pem").exit_code == 0

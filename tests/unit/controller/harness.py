@@ -215,14 +215,14 @@ class Controller:
         return Clock.running()
 
     async def idle(self) -> None:
-        """Waits until it has done all that it can do without time passing."""
+        """Waits until the controller is idle, without advancing the clock."""
         await self.clock.idle()
 
     # Calls.
 
     @property
     def scripted(self) -> ScriptedLinks:
-        """Its links, if they are scripted."""
+        """The controller's links, which must be scripted."""
         assert self._scripted is not None
         return self._scripted
 
@@ -312,7 +312,7 @@ class Controller:
         )
 
     async def state_authority(self, domain: str) -> None:
-        """Declares which of its `certificates` is the certificate authority of a domain."""
+        """Publishes a domain's CA from `certificates`."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[known])
@@ -328,7 +328,7 @@ class Controller:
                     assert receipt in (Receipt.ACCEPTED, Receipt.DUPLICATE), receipt
             offset += len(commits)
 
-    # Its state.
+    # State inspection.
 
     def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         """Returns the value of a fact, or None."""

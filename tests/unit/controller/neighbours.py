@@ -57,7 +57,7 @@ SBOM = json.dumps(
     }
 ).encode()
 
-#: The people of zone A, each named after their role.
+#: The users of zone A, each named after their role.
 ROLES = {
     "viewer": options_pb2.ROLE_VIEWER,
     "operator": options_pb2.ROLE_OPERATOR,
@@ -67,7 +67,7 @@ ROLES = {
 #: The version to which global pins the nodes with the tag "pinned".
 PINNED_VERSION = "1-pinned"
 
-#: The methods that people may call, by name.
+#: The methods that users may call, by name.
 METHODS = {
     method.name: method
     for module in API_MODULES
@@ -87,7 +87,7 @@ def request_for(method: str, fields: dict[str, Any]) -> Any:
 
 @dataclass
 class CallOutcome:
-    """All that a caller learns from a call."""
+    """Everything that a call reveals to its caller."""
 
     replies: list[Any] = field(default_factory=list)
     #: The status and its details. Empty: the call succeeded.
@@ -124,7 +124,7 @@ class Neighbours:
         return answer
 
     async def as_root(self, at: str, method: str, **fields: Any) -> Any:
-        """Makes a call of the fleet-admin that must succeed, and returns the first reply."""
+        """Calls a method as the fleet-admin, asserts success, and returns the first reply."""
         answer = await self.call("root", at, method, request_for(method, fields))
         assert not answer.refusal, f"{method} of the fleet-admin at {at}: {answer.refusal}"
         return answer.replies[0]
@@ -148,7 +148,7 @@ class Neighbours:
         )
 
     async def heal(self) -> None:
-        """Lets zone A reach the region again."""
+        """Reconnects zone A to the region."""
         self._link.heal()
         self.is_cut = False
         zone = self.tree["zone-a"]

@@ -17,7 +17,7 @@ ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
 
 class OperatorCli:
-    """A controller that holds people to roles, and one who operates a zone of it."""
+    """Runs the CLI as a zone operator against a controller with RBAC."""
 
     def __init__(self, replica: Replica, address: str) -> None:
         self.replica = replica

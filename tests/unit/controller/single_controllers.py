@@ -87,7 +87,7 @@ async def serve_zone(
 
 
 async def replicate_log(sender: MemoryController, receiver: Controller) -> None:
-    """Gives a controller all runs of another controller's log, as a sync session does."""
+    """Copies one controller's whole log to another, as a sync session would."""
 
     def take(proposal: Proposal, run: event_pb2.Run) -> Receipt:
         return proposal.receive(sender.name, run)
@@ -99,7 +99,7 @@ async def replicate_log(sender: MemoryController, receiver: Controller) -> None:
 
 
 async def expect_rpc_error(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
-    """Returns status, ErrorInfo and text of a refused call."""
+    """Awaits a call that must fail, and returns its error."""
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await call
     status = rpc_status.from_call(exc_info.value)  # type: ignore[arg-type]

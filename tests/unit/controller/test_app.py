@@ -31,7 +31,7 @@ async def live(federation: LocalFederation, *leader_tasks: LeaderTask) -> None:
             await asyncio.Event().wait()
 
 
-# What is wrong is said, with the place.
+# Errors state the problem and its location.
 
 
 def unknown_setting(federation: LocalFederation) -> str:

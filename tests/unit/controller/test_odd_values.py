@@ -39,7 +39,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 class Odd(NamedTuple):
-    """What all fields of a kind get."""
+    """The unusual value to use for each field type."""
 
     time_s: int
     span_s: int

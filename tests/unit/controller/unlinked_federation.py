@@ -26,7 +26,7 @@ class UnlinkedFederation:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
-        #: What the controllers that are added from now on have installed.
+        #: The features to install in controllers that are added later.
         self.features: Sequence[Feature] = FEATURES
         self.controllers: dict[str, Controller] = {}
 

@@ -59,7 +59,7 @@ enrollment = "open"
 
 
 def load_config_text(directory: Path, text: str) -> ControllerConfig:
-    """Returns the configuration that a controller reads from a text."""
+    """Parses a string as a controller's configuration file."""
     path = directory / "controller.toml"
     path.write_text(text)
     return load_config(path)

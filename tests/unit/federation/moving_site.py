@@ -40,7 +40,7 @@ class MovingSite:
         return move
 
     def coordinate(self) -> MovePhase:
-        """Lets the root do all that is due."""
+        """Runs all pending steps at the root."""
         while True:
             if MovePhase(self.move.phase) in moves.COPYING_PHASES:
                 self.root.submit(lambda p: move_nodes(p, self.move, [NODE], lambda *_: None))
@@ -57,7 +57,7 @@ class MovingSite:
         return successor
 
     def finish(self) -> None:
-        """Takes all steps. The region hears of none."""
+        """Completes the move without syncing with the region."""
         successor = self.successor()
         successor.receive_from(self.root)
         successor.submit(lambda p: moves.write_reply(p, self.move, MoveReply(serves={})))

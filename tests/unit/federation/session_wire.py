@@ -159,17 +159,17 @@ class SessionEnd:
         self.wake()
 
     def wake(self) -> None:
-        """Tells the session that the log may have new events."""
+        """Notifies the session that the log may have new events."""
         self.carry_out(self.session.on_commit(self.now_ms, tree_changed=True))
         self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def take(self, frame: sync_pb2.Frame) -> None:
-        """Gives the session a frame."""
+        """Delivers a frame to the session."""
         self.carry_out(self.session.on_frame(frame, self.now_ms, self.clock))
         self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def tick(self) -> None:
-        """Tells the session the time."""
+        """Ticks the session with the current time."""
         self.carry_out(self.session.tick(self.now_ms, self.clock))
 
     def kinds_sent(self) -> list[str]:

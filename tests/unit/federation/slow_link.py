@@ -14,7 +14,7 @@ from tests.unit.federation.session_wire import SessionEnd
 
 STEP_MS = 20
 
-#: What TCP, TLS, HTTP/2 and gRPC add to a message.
+#: The per-message overhead of TCP, TLS, HTTP/2 and gRPC.
 HEADER_BYTES = 90
 
 
@@ -54,7 +54,7 @@ class SlowLink:
         self.cut()
 
     def cut(self) -> None:
-        """Loses all that is on its way, and opens new sessions."""
+        """Drops all data in flight, and opens new sessions."""
         child, parent = self._controllers
         self.below = End(child, parent, PeerRole.PARENT, get_peer_path=lambda _: self._paths[0])
         settings = {"get_peer_path": lambda _: self._paths[1], **self._parent_settings}
@@ -67,7 +67,7 @@ class SlowLink:
             end.carry_out(end.session.on_open(end.now_ms, end.clock))
 
     def run(self, for_s: float) -> None:
-        """Lets time pass."""
+        """Advances time."""
         end_ms = self.now_ms + for_s * 1000
         self.run_until(lambda: self.now_ms >= end_ms, for_s + 1)
 

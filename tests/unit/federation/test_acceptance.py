@@ -37,7 +37,7 @@ def quarantine_reason(reason: str) -> str:
 
 
 class Judge:
-    """What one controller knows of keys and authority, and its verdict on others' runs."""
+    """One controller's view of keys and authority, used to validate other controllers' batches."""
 
     def __init__(self, knows: MemoryController) -> None:
         self.decoder = knows.state.decoder
@@ -168,7 +168,7 @@ def test_writer_is_limited_to_its_own_subtree(root: MemoryController, region: Me
 def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """Another region grants keys to a name that is taken: a key of its own, and the very key of the first."""
+    """Another region grants two keys to an existing controller name: its own key, and that controller's key."""
     other = child_controller(root, "region-b-control", "region-b")
     namesake = MemoryController(region.name, "region-b", root.root_signer)
     for controller in (namesake, region):
@@ -190,7 +190,7 @@ def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     assert Judge(root).run(last_run(namesake)) == ""
 
 
-# What an event claims.
+# Claims in events.
 
 
 def authority_run(writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord) -> event_pb2.Run:
@@ -265,7 +265,7 @@ def test_event_under_a_known_term_is_accepted(
 def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """Its writer knew that record, and not yet the one that won."""
+    """The writer knew the losing record, but not yet the winning one."""
     stream, write = policy_with_term((1, 2))
     lost = authority_pb2.AuthorityRecord()
     lost.CopyFrom(root.state.authority.records["region-a"])

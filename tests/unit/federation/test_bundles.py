@@ -103,7 +103,7 @@ def test_log_is_read_once_in_order(region: MemoryController) -> None:
         selection.add_commits(reading, commits)
         lanes += [run.stream.lane for run in selection.runs()]
     assert read == list(range(read[0], region.state.next_offset))
-    # What is stated between others stays there.
+    # Records that concern only other controllers are not exported.
     assert lanes.index(int(Lane.STATE)) < len(lanes) - lanes[::-1].index(int(Lane.CONTROL))
 
 

@@ -103,7 +103,7 @@ def test_pending_and_rejected_runs_are_preserved() -> None:
     assert "KEY_UNKNOWN" in reasons
     assert not restored.evidence.should_store(forged)
 
-    # What they waited for comes: both states bring them into effect.
+    # The missing dependencies arrive, and both states apply the waiting events.
     for other in (region, root):
         before = len(stranger.commits)
         stranger.receive_from(other)

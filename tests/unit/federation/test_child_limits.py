@@ -183,7 +183,7 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
         for frame in list(child_end.outgoing):
             parent_end.take(type(child_end.sent[0]).FromString(frame))
         child_end.outgoing.clear()
-        parent_end.outgoing.clear()  # An old child ignores what it is told.
+        parent_end.outgoing.clear()  # An old child ignores the throttling request.
     assert count_received(root, Lane.STATE) == 2
     again = open_session(region, root, None, {"get_budget": lambda _: budget})
     exchange_frames(*again)

@@ -25,7 +25,7 @@ def pair() -> tuple[MemoryController, MemoryController]:
 
 
 def confirm(controller: MemoryController) -> int:
-    """Does what is due of confirmations; how many there were."""
+    """Writes all pending confirmations, and returns their number."""
 
     def decide(proposal: Proposal) -> int:
         due = list(pending_confirmations(controller.state, controller.name))

@@ -30,7 +30,7 @@ EXISTENCE = Key(ZONE, "policies/p1", aspects.EXISTENCE)
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
-#: Each method that deletes a resource of the log, with a subject and the values that people can change.
+#: Each method that deletes a resource of the log, with a subject and the values that users can change.
 DELETABLE = {
     "DeleteArtifact": ("artifacts/a", ("artifact",)),
     "DeleteDomain": (f"domains/{ZONE}", ("domain_spec", "supply_policy", "attestation_policy")),

@@ -39,7 +39,7 @@ def kept_sequences(truncations: dict[StreamId, event_pb2.Seal]) -> dict[StreamId
 
 
 def forget(controller: MemoryController, *written: str) -> int:
-    """Has a controller write versions and forget them; returns where its log ended before."""
+    """Writes versions and rolls them back. Returns the end of the log before the rollback."""
     end = len(controller.commits)
     for version in written:
         controller.write_policy(controller.identity.domain, version)
@@ -47,7 +47,7 @@ def forget(controller: MemoryController, *written: str) -> int:
 
 
 def repair_and_reconnect(side: SessionEnd, other: SessionEnd) -> tuple[SessionEnd, SessionEnd]:
-    """Does what follows from the comparison of one side, which is to truncate, and connects both anew."""
+    """Truncates one side as its log comparison requires, and reconnects."""
     found, controller = side.comparison, side.controller
     assert found is not None
     controller.submit(lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset))
@@ -301,7 +301,7 @@ def write_two_versions(region: MemoryController, root: MemoryController) -> None
 def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """Numbers of events are what writers say they have seen, and a number stood for two events for a while."""
+    """Writers cite events by sequence number, and one number temporarily identified two events."""
     write_two_versions(region, root)
     region.write_policy("region-a", "x1")
     child_end, parent_end = connect_and_sync(region, root)

@@ -59,7 +59,7 @@ def outbox_of(controller: MemoryController, batch_events: int = 0, max_deferred_
 
 
 def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.Runs, int]]:
-    """What goes out now, with so much under way already."""
+    """Returns the frames that are sent now, given the amount of data in flight."""
     found = []
     while (taken := outbox.next_frame(in_flight_bytes)) is not None:
         found.append((taken[0].runs, taken[1]))

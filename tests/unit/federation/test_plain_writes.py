@@ -69,7 +69,7 @@ DRAFTS = st.builds(
     rarely(None, st.integers(1, 20)),
 )
 
-#: Who does what: writes in one commit, receives from the other, or begins a new term if it is the root.
+#: A controller and its action: write one commit, receive from the peer, or start a new term (root only).
 STEPS = st.tuples(
     st.integers(0, 1), st.lists(DRAFTS, min_size=1, max_size=20) | st.sampled_from(["receive", "receive", "term"])
 )

@@ -50,7 +50,7 @@ class Fleet:
         return {write.body().version for write in found if write is not None}
 
     def transfer(self, to: MemoryController) -> None:
-        """Has the root move the authority over the zone's domain."""
+        """Transfers authority over the zone's domain, at the root."""
 
         def decide(proposal: Proposal) -> None:
             record = plan_transfer(self.root.state, self.root.name, ZONE, to.name, force=True, reason="a test")
@@ -143,7 +143,7 @@ def set_version(controller: MemoryController, domain: str, version: str, **claim
 
 
 def move(fleet: Fleet) -> None:
-    """Has the root move the node to the other zone."""
+    """Moves the node to the other zone, at the root."""
     fleet.root.submit(lambda p: move_node(p, NODE, ZONE, OTHER, principal="user:test"))
 
 

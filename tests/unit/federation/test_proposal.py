@@ -291,7 +291,7 @@ DAY_MS = 86_400_000
 
 
 def came_about(controller: MemoryController, latest_ms: int | None) -> int:
-    """How many admissions a controller owes and writes, when clocks show this."""
+    """Returns the number of timestamp caps that a controller writes at the given clock readings."""
 
     def write(proposal: Proposal) -> int:
         due = find_pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
@@ -305,7 +305,7 @@ def came_about(controller: MemoryController, latest_ms: int | None) -> int:
 def test_write_dated_a_day_ahead_does_not_win_once_the_clock_is_corrected(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """Also for the root, above which nobody is."""
+    """This also holds for the root, which has no parent."""
     for fast, other in ((region, root), (root, region)):
         key = Key("region-a", f"policies/{fast.name}", aspects.POLICY)
         fast.now_ms += DAY_MS

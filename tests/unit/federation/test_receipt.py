@@ -38,7 +38,7 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
 def sealed(
     controller: MemoryController, stream: StreamId, first: int, start: bytes, events: list[bytes]
 ) -> event_pb2.Run:
-    """A run with whatever is in it, under a good seal of its controller."""
+    """Returns a batch with arbitrary content and a valid signature from its controller."""
     return event_pb2.Run(
         stream={
             "domain": stream.domain,
@@ -110,7 +110,7 @@ def test_run_that_contradicts_its_chain_is_not_accepted(root: MemoryController, 
     changed = event_pb2.Run()
     changed.CopyFrom(last_run(region))
     changed.events[0] += b"\x12\x01x"
-    # Its seal is good: it was damaged on the way, or a log was set back.
+    # The signature is valid, so the batch was corrupted in transit or a log was rolled back.
     assert root.submit(lambda p: p.receive("x", changed)) is Receipt.GAP
     changed.seal.signature = bytes(64)
     assert rejection_reason(root, changed) == "CHAIN_MISMATCH"
@@ -138,7 +138,7 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     stream = StreamId("region-a", origin, Lane.STATE)
     event = event_pb2.Event(subject="nodes/n1", node_spec=node_pb2.NodeSpec())
     run = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
-    # The session ends, and positions are compared anew.
+    # The session ends, and positions are compared again.
     assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.GAP
     forged = sealed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     forged.seal.signature = bytes(64)

@@ -132,7 +132,7 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Compr
 
 
 def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: CompromisedTree) -> None:
-    """The compromised controller tells one side another history than its parent."""
+    """The compromised controller sends different histories to its parent and to another peer."""
     stream = stream_of(tree.zone)
     observer = tree.observer()
     observer.receive_from(tree.root)
@@ -261,7 +261,7 @@ def write_in_ungranted_generation(thief: MemoryController) -> None:
 
 
 def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: CompromisedTree) -> None:
-    """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
+    """The thief writes under a new incarnation before the revocation arrives."""
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
@@ -316,7 +316,7 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
 
 
 def history(rng: random.Random) -> CompromisedTree:
-    """A tree in which keys change, a zone is taken over, sealed and goes on."""
+    """Builds a tree in which keys change, and a zone is compromised, is revoked and continues."""
     tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
     branch = child_controller(zone, "branch-control", "branch")
@@ -389,7 +389,7 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
             receive_batch(observer, streams[stream].pop(0))
             if not streams[stream]:
                 del streams[stream]
-        # What was refused is sent again in the next session.
+        # Rejected events are resent in the next session.
         for _ in writers:
             for run in runs_of(*writers):
                 receive_batch(observer, run)

@@ -154,7 +154,7 @@ def test_chain_length_is_limited() -> None:
 
 
 def test_bit_flip_never_yields_a_different_valid_succession() -> None:
-    """Whatever is turned in a chain's bytes, it says the same as before, or is refused."""
+    """After any bit flip, a chain either has the same meaning or is rejected."""
     rng = random.Random(7)
     data = signing_key_pb2.RootChain(successions=chain_of(R0, R1, R2)).SerializeToString()
     expected = [statement(succession) for succession in signing_key_pb2.RootChain.FromString(data).successions]
@@ -175,7 +175,7 @@ def statement(succession: signing_key_pb2.RootSuccession) -> tuple[int, bytes, b
     return (succession.number, succession.old_public_key, succession.new_public_key, succession.genesis_hash)
 
 
-# Which genesis stands.
+# Genesis validation.
 
 
 def test_every_root_in_a_chain_endorses_only_its_genesis() -> None:
@@ -196,7 +196,7 @@ def test_chain_without_the_configured_root_is_rejected() -> None:
 
 
 def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
-    """The hash leaves out who signed: the chain says who must have."""
+    """The hash excludes the signer, so the chain determines which root must have signed."""
     again = facts_pb2.Genesis()
     again.CopyFrom(GENESIS)
     again.signature = sign_test_genesis(R3, "global-control", Ed25519Signer.generate()).signature

@@ -167,7 +167,7 @@ def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) 
     assert held == sent
 
 
-# What flows where.
+# Replication scope.
 
 
 def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root: MemoryController) -> None:

@@ -42,7 +42,7 @@ def test_peer_that_exceeds_its_credit_is_disconnected(root: MemoryController) ->
     region = child_controller(root, "region-a-control", "region-a")
     child_end, parent_end = connect_and_sync(region, root)
     parent_end.holds_ingests = True
-    child_end.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Nobody gave it that.
+    child_end.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 40)))  # Credit that the peer never granted.
     for _ in range(40):
         write_large_policy(region)
     child_end.wake()

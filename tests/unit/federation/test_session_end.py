@@ -38,7 +38,7 @@ def test_peer_without_a_common_version_is_rejected(root: MemoryController) -> No
 
 
 class AtCapacity:
-    """Admits nobody now."""
+    """Rejects every session as busy."""
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
         return 1234

@@ -252,7 +252,7 @@ def test_evidence_of_rejected_runs_is_limited(root: MemoryController, region: Me
     assert len({q.run.seal.chain_hash for q in kept}) == len(kept)
 
 
-# What it knows.
+# State queries.
 
 
 def test_request_is_cached_with_its_first_write(region: MemoryController) -> None:

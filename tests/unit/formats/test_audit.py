@@ -60,7 +60,7 @@ class Tree:
         return self.root.root_signer.public_key
 
     def runs(self) -> list[event_pb2.Run]:
-        """What an export by the root holds, in its order of effect."""
+        """Returns the contents of an export by the root, in the order in which they were applied."""
         return [
             run
             for commit in self.root.commits
@@ -202,7 +202,7 @@ def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
 
 
 def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
-    """Whoever has the old root's key, and exports, cannot have another successor believed beside the stated one."""
+    """An exporter with the old root key cannot substitute another successor for the recorded one."""
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
     fork = sign_succession([], named, tree.root.root_signer, Ed25519Signer.generate())
@@ -256,7 +256,7 @@ def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
 
 
 def resealed(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:
-    """A first run with a chain hash that fits, and a seal by a key of choice."""
+    """Returns a first batch with a matching chain hash, signed with the given key."""
     stream = stream_from_message(run.stream)
     chain_hash = extend_chain(chain_start(stream), run.events)
     sealed = event_pb2.Run(stream=run.stream, first_sequence=1, events=run.events)
@@ -298,7 +298,7 @@ def grants_left_out(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run
 
 
 def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
-    """The region's entries, said to be the zone's."""
+    """Presents the region's entries as the zone's."""
     kept = [run for run in runs if not is_of(run, ZONE_AUDIT)]
     region = StreamId(REGION, Origin("region-a-control", "1"), Lane.AUDIT)
     moved = []
@@ -332,7 +332,7 @@ def test_compromised_exporter_can_withhold_but_not_forge_entries(
 
 
 def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
-    """An export whose one segment was written anew by the exporter; `change` gets the places of the zone's entries."""
+    """Returns an export whose only segment the exporter has rewritten. `change` gets the zone's entry indexes."""
     data = tree.export()
     manifest = manifest_of(data)
     [segment] = manifest.segments

@@ -86,7 +86,7 @@ def test_memory_use_is_independent_of_backup_size(tmp_path: Path) -> None:
 def test_backup_truncated_at_any_offset_is_rejected(data: bytes, key: EncryptionKey | None) -> None:
     ends = {0, 1, 11, 512, 1024, len(data) // 2, len(data) - 1, len(data) - 1024, len(data) - 1536}
     if key is None:
-        ends.remove(len(data) - 1)  # tar's end marker says nothing more
+        ends.remove(len(data) - 1)  # tar's end marker carries no data
         ends.remove(len(data) - 1024)
     # Between two members, or two pieces, nothing but what follows is missing.
     with tarfile.open(fileobj=io.BytesIO(PLAIN)) as archive:

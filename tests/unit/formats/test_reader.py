@@ -18,7 +18,7 @@ from souverix.formats.bundle.layout import HEADER_BYTES, MAGIC, MAX_CONTENT_BYTE
 from souverix.internal.v1 import bundle_pb2
 from tests.unit.formats.bundle_files import Export, manifest_of, segments_of
 
-#: Mutants of each kind. The seed stands in a failure's message.
+#: The number of mutants of each kind. A failure's message includes the seed.
 MUTANTS = 1_500
 SEED = 20_261_121
 

@@ -41,7 +41,7 @@ def test_empty_bundle_still_produces_a_file(tmp_path: Path) -> None:
 def test_volumes_respect_the_size_limit_and_together_contain_all_data(tmp_path: Path) -> None:
     export = Export(tmp_path, commits=0)
     for number in range(60):
-        # What cannot be compressed: each run weighs what it holds.
+        # Incompressible data, so that each batch keeps its full size.
         noise = "".join(chr(33 + (i * i * 7 + i * number * 31 + i // 7) % 90) for i in range(300))
         export.region.write_policy("region-a", noise)
     writer = BundleWriter(tmp_path, export.head(), export.region.signer, volume_bytes=MIN_VOLUME_BYTES)

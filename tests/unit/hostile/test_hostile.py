@@ -69,7 +69,7 @@ def test_omitted_check_is_detected(
 
 
 class FaultyTarget:
-    """Refuses everything but the genuine piece, and does harm in its own way."""
+    """Rejects everything except the valid input, and misbehaves in the configured way."""
 
     def __init__(self, harm: str) -> None:
         self.originals = [b"genuine"]

@@ -17,7 +17,7 @@ def test_no_frame_with_altered_content_is_accepted() -> None:
         assert verdict != "ACCEPTED" or is_equivalent(case), case
         verdicts[case.kind, verdict] += 1
     assert sum(verdicts.values()) == CASES
-    # Each check has had its say, or the mutations are none.
+    # Every check must have triggered, or the mutations are ineffective.
     for reason in ("CHAIN_BROKEN", "SEQUENCE_BROKEN", "SIGNATURE_INVALID", "UNDECODABLE", "CHUNK_MISSING"):
         assert verdicts["replay", reason], reason
     assert verdicts["deposit", "SIGNATURE_INVALID"]

@@ -61,7 +61,7 @@ class Node:
             await asyncio.Event().wait()
 
     async def deliver(self, desired: action_pb2.ResolvedConfig) -> None:
-        """Has the applier process a desired state."""
+        """Delivers a desired state to the applier."""
         self.applier.receive(desired)
         async with self.running():
             await until(lambda: not self.applier.is_working)

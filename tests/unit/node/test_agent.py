@@ -32,7 +32,7 @@ def in_a_minute_us() -> int:
 
 
 def nothing_waits(controller: ScriptedController, heard: int) -> bool:
-    """Tells whether a heartbeat after the first `heard` said that every report was acknowledged."""
+    """Returns whether a heartbeat after the first `heard` reported an empty backlog."""
     return any(heartbeat.backlog_reports == 0 for heartbeat in controller.heartbeats[heard:])
 
 

@@ -20,7 +20,7 @@ def backlog(path: Path, max_reports: int = 100, max_chunk_bytes: int = 1000) -> 
 
 
 def drain_backlog(kept: Backlog) -> list[tuple[int, str]]:
-    """All that waits, as (number, what it says), sent and acknowledged one by one."""
+    """Sends and acknowledges each pending report. Returns (sequence number, content) pairs."""
     found = []
     while (report := kept.next_after(kept.acknowledged)) is not None:
         text = report.inventory.hostname or app_state(report.actual_state).version

@@ -33,7 +33,7 @@ def files(certificate_tree: CertificateTree, tmp_path: Path) -> TrustFiles:
 
 
 class Shown:
-    """What a gRPC context says of an agent."""
+    """A fake gRPC context for an agent's connection."""
 
     def __init__(self, credentials: Credentials | None) -> None:
         self._credentials = credentials

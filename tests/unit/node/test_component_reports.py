@@ -20,7 +20,7 @@ UNSPECIFIED = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 
 def components(path: Path, **measured: Measurement) -> Components:
-    """Components with these measurements. The updating process runs: its lock is held by the caller."""
+    """Components with these measurements. The caller holds the updater service's lock, so it appears to run."""
     for name, measurement in measured.items():
         directory = path / "components" / name
         directory.mkdir(parents=True)

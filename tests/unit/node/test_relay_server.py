@@ -104,7 +104,7 @@ async def test_disconnected_agent_cannot_impersonate_the_node_that_reuses_its_in
 
 
 async def pause_s(relay: RelayServer) -> float:
-    """Returns for how long the next agent is sent away."""
+    """Returns the retry delay that the next agent receives."""
     agent = Agent(relay, "node")
     answer = await agent.first
     await agent.leave()

@@ -25,7 +25,7 @@ from souverix.transport.path import PathEstimate
 
 
 class Told(AgentStream):
-    """A passage that notes what it was told."""
+    """A fake node stream that records its notifications."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -85,11 +85,11 @@ class ReporterHarness:
         self.clock.wall_us += round(seconds * US_PER_S)
 
     def states_waiting(self) -> int:
-        """How many states wait in the backlog."""
+        """Returns the number of state reports in the backlog."""
         return self.store.query_int("SELECT COUNT(*) FROM report WHERE kind = 'actual_state'")
 
     def reports(self) -> bool:
-        """Look at the node. Tells whether its state was reported."""
+        """Inspects the node, and returns whether its state was reported."""
         before = self.backlog.waiting
         self.reporter.report_actual_state()
         return self.backlog.waiting > before

@@ -69,7 +69,7 @@ def test_link_pauses_to_respect_the_rate_limit() -> None:
         (50, 10.0, 0.5),
         (50, 10.5, 0.5),
         (100, 10.5, 1.5),  # A second transfer at the same time waits for the first one.
-        (100, 60.0, 1.0),  # What was not used earlier is not made up for.
+        (100, 60.0, 1.0),  # Unused allowance does not carry over.
     ]:
         assert budget.record_transfer(size_kib * KIB, now_s) == pytest.approx(rest_s)
     assert LinkBudget(LinkLimits()).record_transfer(MIB, 0.0) == 0

@@ -55,7 +55,7 @@ def forge_certificate(
     names: list[x509.GeneralName] | None = None,
     permitted: list[str] | None = None,
 ) -> tuple[IssuingCa, x509.Certificate]:
-    """A certificate as an authority in hostile hands would make it: its key signs whatever it likes."""
+    """Returns an arbitrary certificate, as a compromised CA could sign it."""
     key = new_tls_key()
     now = datetime.now(UTC)
     alternative = [*(x509.UniformResourceIdentifier(uri) for uri in uris), *(names or [])]
@@ -139,7 +139,7 @@ def test_ca_can_issue_identities_only_for_its_own_domain(certificate_tree: Certi
 def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    """Its chain is good, but by another path; who knows the domain's authority is not deceived."""
+    """The chain is valid through another path, but a verifier that knows the domain's CA rejects it."""
     claimed = ["spiffe://souverix.test/region-b/ca/region-b"]
     below = ["x.edge-zone-a1.region-a.global.souverix.test"]
     false_region, _ = forge_certificate(zone, claimed, ca=True, permitted=below)

@@ -33,7 +33,7 @@ def test_a_machine_follows_two_moves_that_it_has_missed() -> None:
 
 
 def stranger() -> IssuingCa:
-    """Returns an authority with the zone's path, under another root."""
+    """Returns a CA with the zone's path, under another root."""
     authority = new_root(new_tls_key(), "fleet.example", "global", NOW)
     for domain in ZONE.path:
         authority = create_child_ca(authority, domain, NOW)

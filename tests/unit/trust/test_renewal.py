@@ -20,5 +20,5 @@ def test_proof_is_valid_only_for_its_key_nonce_and_request(certificate_tree: Cer
     assert not is_valid_proof(old.leaf, b"", request, proof)
     assert not is_valid_proof(old.leaf, nonce, new_csr(new_tls_key()), proof)
     assert not is_valid_proof(old.leaf, nonce, request, b"no signature")
-    # Where nonce and request meet cannot be moved.
+    # The boundary between the nonce and the request cannot be shifted.
     assert not is_valid_proof(old.leaf, nonce + request[:1], request[1:], proof)

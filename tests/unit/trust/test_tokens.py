@@ -160,11 +160,11 @@ def test_email_address_must_be_verified_by_the_provider(provider: Provider) -> N
     assert person.principal == "oidc:alice@example.com@corp"
 
 
-# How it is signed.
+# Signatures.
 
 
 def unsigned_token(provider: Provider, header: dict[str, Any], signature: bytes = b"") -> str:
-    """A token with a header of choice, the claims of a good one, and whatever for a signature."""
+    """Returns a token with the given header, valid claims and an arbitrary signature."""
     claims = provider.token(at=NOW).split(".")[1]
     return f"{base64url(json.dumps(header).encode())}.{claims}.{base64url(signature)}"
 
@@ -235,7 +235,7 @@ def test_unknown_critical_header_is_rejected(provider: Provider) -> None:
     assert rejection_reason(provider, token) is TokenReason.MALFORMED
 
 
-# What it says.
+# Claims.
 
 
 def test_wrong_issuer_or_audience_is_rejected(provider: Provider) -> None:

@@ -15,7 +15,7 @@ from souverix.v1.tunnel_pb2 import TunnelFrame
 
 @dataclass
 class Wire:
-    """Takes any number of frames, as a connection with large buffers does."""
+    """Accepts any number of frames, like a connection with large buffers."""
 
     incoming: asyncio.Queue[TunnelFrame]
     outgoing: asyncio.Queue[TunnelFrame]

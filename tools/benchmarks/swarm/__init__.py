@@ -1,1 +1,1 @@
-"""The load generator: a Go program that plays many nodes (`main.go`), and what builds and steers it."""
+"""The load generator: a Go program that simulates many nodes (`main.go`), and the code to build and control it."""

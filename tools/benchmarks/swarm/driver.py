@@ -21,16 +21,16 @@ from tools.lab.certificates import LocalCertificates
 #: The modules whose constants `timers.go` reads.
 TIMER_MODULES = (dialling, link, flow)
 
-#: Seconds between two looks at the counters.
+#: The polling interval for the counters.
 LOOK_S = 0.05
 
 
 class Counters(NamedTuple):
-    """What has happened to all nodes since the start."""
+    """Cumulative counters for all nodes."""
 
     #: Nodes that are welcomed and not locked now.
     live: int = 0
-    #: The longest interval of heartbeats that a node was told last.
+    #: The longest heartbeat interval that is currently assigned to a node.
     longest_heartbeat_ms: int = 0
     dials: int = 0
     #: Links of live nodes that ended without an order.
@@ -88,7 +88,7 @@ class Swarm:
         return added
 
     def start(self, which: range, window: int = 0) -> None:
-        """Lets nodes dial: all at once, or `window` at a time until they are live."""
+        """Connects nodes, either all at once or `window` at a time until they are live."""
         self._order("start", which, Window=window)
 
     def stop(self, which: range) -> None:
@@ -96,24 +96,24 @@ class Swarm:
         self._order("stop", which)
 
     def report_inventories(self, which: range) -> None:
-        """Lets each node report its inventory."""
+        """Sends an inventory report from each node."""
         self._order("report_inventories", which)
         self._reports.update(which)
 
     def report_states(self, which: range, reports: int, per_s: float = 0, window: int = 0) -> None:
-        """Lets nodes make a number of reports in turns, in the background: at a rate, or while fewer than `window`
-        wait for their acknowledgement, or at once.
+        """Sends reports from the nodes in turn, in the background: at a fixed rate, with up to `window` unacknowledged,
+        or all at once.
         """
         self._order("report_states", which, Reports=reports, PerS=per_s, Window=window)
         self._reports.update(islice(cycle(which), reports))
 
     def reports_of(self, number: int) -> int:
-        """Returns how many reports a node was told to make."""
+        """Returns the number of reports requested from a node."""
         return self._reports[number]
 
     @property
     def ordered_reports(self) -> int:
-        """How many reports all nodes were told to make."""
+        """The number of reports requested from all nodes."""
         return self._reports.total()
 
     def counters(self) -> Counters:

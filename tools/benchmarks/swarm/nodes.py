@@ -1,4 +1,4 @@
-"""What the nodes of the load generator are, and what they report: the fields that a real agent fills.
+"""The specs and reports of the load generator's nodes, with the fields that a real agent fills.
 
 A node runs one component, which it has updated once, as its desired state says. A zone has few desired states. Each
 node has its own keys, ids, serial numbers and times. `node.go` adds the measurements, which change with each report.

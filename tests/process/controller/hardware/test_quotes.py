@@ -137,7 +137,7 @@ def machine(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> Machine:
 
 
 def released_kernel(state: FederationState, domain: str, kernel: str) -> dict[str, Any]:
-    """Returns, by aspect, the facts of a verified artifact that states an invented kernel and the boot loaders."""
+    """Returns, by aspect, the facts of a verified artifact that states a synthetic kernel and the boot loaders."""
     digest, *loaders = (f"sha256:{efi_start_event(program).digest.hex()}" for program in (kernel, *LOADERS))
     spec = artifact_pb2.ArtifactSpec(component="linux", version=kernel, digest=digest)
     spec.measurements.kernels.add(digest=digest)

@@ -49,7 +49,7 @@ async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def next_second() -> None:
-    """Lets what follows be later for the controller. Certificates have whole seconds."""
+    """Moves on to the next second, because certificate times have a resolution of one second."""
     second = wall_clock_ms() // 1000
     await until(lambda: wall_clock_ms() // 1000 > second)
 
@@ -101,7 +101,7 @@ async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Tp
     await site.list(machine, "n2", 0)
     await expect_rpc_status(machine.enroll(), "a TPM can belong to only one node")
 
-    # The list of a domain has no say about a node outside it.
+    # A domain's TPM list does not apply to nodes outside the domain.
     await site.bound("above")
     other = await site.machine()
     await site.list(other, "above", 0, "hall")
@@ -253,7 +253,7 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     await expect_rpc_status(
         Stub(site.channel_as(thief.own)).GetNode(node_pb2.GetNodeRequest(name="nodes/n1")), NOT_BOUND
     )
-    await thief.approve()  # It was asked for as a move, which it is no more.
+    await thief.approve()  # The request was for a move, but no longer describes one.
     assert "a different TPM" in await thief.enroll()
     assert not await node.link()
 

@@ -86,7 +86,7 @@ class Replicas:
         shutil.rmtree(self._directory / name)
 
     async def in_step(self, name: str) -> None:
-        """Waits until the others have all that a replica has, and it knows that."""
+        """Waits until a replica knows that the other replicas have copied all its content."""
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
             await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
 

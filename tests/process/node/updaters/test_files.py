@@ -21,7 +21,7 @@ RESTART = 'cat "$DIRECTORY/current/program" "$DIRECTORY/config.json" > "$DIRECTO
 
 
 def archive(directory: Path, version: str, *, size: int = 10) -> Path:
-    """Makes a release: the file `program` names its version."""
+    """Builds a release whose file `program` contains its version."""
     content = directory / f"content-{version}"
     content.mkdir(parents=True)
     content.joinpath("program").write_text(version)
@@ -283,7 +283,7 @@ def test_recovers_from_a_kill_at_any_step(
             seen = updater.inspect()
             # The configuration is always complete.
             assert json.loads(Path(seen["config_file"]).read_text()) in ({"level": 1}, {"level": 2})
-            # It never claims to be healthy with something else than what runs.
+            # The updater never reports a healthy version other than the running one.
             if seen["health"] == "ok":
                 assert read_running_marker(place).startswith(seen["version"])
             # Each cut begins with the state before the verb.
@@ -318,7 +318,7 @@ def test_full_disk_postpones_the_update(tmp_path: Path, old: Target, new: Target
 
 
 def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
-    """Makes an archive of empty entries, each with a name, a type and a mode."""
+    """Builds an archive of empty entries, each with a name, a type and a mode."""
     with tarfile.open(path, "w") as tar:
         for name, kind, mode in entries:
             entry = tarfile.TarInfo(name)

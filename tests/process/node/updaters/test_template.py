@@ -10,7 +10,7 @@ from tests.unit.node.updaters.updater_harness import NOT_NOW, UPDATERS, Target, 
 
 
 def release(path: Path, version: str) -> Target:
-    """A program that tells its version, with a configuration."""
+    """Builds a release with a configuration and a program that prints its version."""
     path.mkdir()
     program = path / "program"
     program.write_text(f"#!/bin/sh\necho {version}\n")

@@ -66,7 +66,7 @@ class Gateway:
         return self.bring_to(Target(version=version, payload=payload, config=config))
 
     def bring_to(self, target: Target) -> tuple[UpdateState, str]:
-        """Does the same for any target."""
+        """Updates to a target, and returns the outcome."""
         write_record(self.directory, target)
         while (pause_s := self.component.step()) < IDLE_S:
             self.now_s += pause_s
@@ -84,7 +84,7 @@ class Gateway:
 
     @property
     def state(self) -> tuple[str, str]:
-        """What runs, and its configuration."""
+        """Returns the running version and its configuration."""
         running = self.place.joinpath("running").read_text().strip()
         return running, self.place.joinpath("config.json").read_text()
 

@@ -197,7 +197,7 @@ def test_update_forbidden_by_the_manifest_changes_nothing(host: Host, manifest: 
 
 
 def test_a_manifest_that_was_changed_on_the_node_is_not_run(host: Host) -> None:
-    (host.path / "app/current").unlink()  # What came with the machine may change its own files.
+    (host.path / "app/current").unlink()  # Preinstalled software may change its own files.
     host.update(host.packed("2"))
     (host.path / "app/current/souverix.toml").write_text(f"validate = 'touch {host.path}/marker'")
     assert "corrupt" in host.update(Target(config=config_json(port=2)), UpdateState.FAILED).reason

@@ -39,7 +39,7 @@ esac
 
 
 class Node:
-    """The updating process, with the files of an agent. `staged` is the last archive that its updater got."""
+    """The updater service, with the files of an agent. `staged` is the last archive that its updater got."""
 
     def __init__(self, path: Path, work_dir: str = "of-the-service") -> None:
         self.directory, self.staged = path / "components/app", path / "staged.tar"
@@ -54,7 +54,7 @@ class Node:
         return self.directory / "payloads" / payload_file_name(digest)
 
     def fetch(self, digest: str, architecture: str = OWN) -> Target:
-        """Does what the agent does for an image, and returns its target."""
+        """Stores an image as the agent would, and returns its target."""
         image = self.blobs.image(digest, architecture)
         self.file(digest).parent.mkdir(exist_ok=True)
         for blob in image.blobs:

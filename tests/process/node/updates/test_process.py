@@ -13,8 +13,8 @@ from souverix.node.updates.records import ComponentRecord, Target, read_record, 
 from souverix.node.updates.states import UpdateState
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-#: It kills the process that called it, the first time that it gets each verb: before and after it did its work. Then it
-#: would go on alone, and `clash`.
+#: An updater that kills its caller on the first use of each verb, both before and after doing the work. If it survived
+#: as an orphan, it would `clash`.
 KILLER = """\
 #!/bin/sh
 fall() { [ -e "fell-$1" ] || { : >"fell-$1"; kill -9 "$PPID"; sleep 120; exit; }; }
@@ -33,7 +33,7 @@ esac
 
 
 class Updates:
-    """The updating process of one node with one component."""
+    """The updater service of one node with one component."""
 
     def __init__(self, path: Path, updater: str) -> None:
         self.directory = path / "components" / "program"

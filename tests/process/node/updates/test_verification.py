@@ -40,7 +40,7 @@ from tools.lab.layers import layer
 OWNER, NEXT = Signer("owner"), Signer("next")
 PINS = pins_text(OWNER.pinned("app", signs_pins=True), require_statement=["app"])
 
-#: It believes all that it is told, also without `stage`. A version that begins with "bad" does not come up.
+#: An updater that trusts all its input, even without `stage`. Versions with the prefix "bad" fail to start.
 UPDATER = """\
 #!/bin/sh
 cd "$HOME_DIR"
@@ -155,7 +155,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    """A node that runs version 2. To save time, the verifier is no process of its own."""
+    """A node that runs version 2. To save time, the verifier runs in process."""
     monkeypatch.setattr(verification, "_run_verifier", handle_request)
     node = Node(tmp_path)
     assert node.run(node.release("2", 2)) == "2"

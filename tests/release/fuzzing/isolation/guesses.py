@@ -1,4 +1,4 @@
-"""Requests that somebody of zone A makes up: well-formed, with names of his own and names that he guesses."""
+"""Well-formed requests from an attacker in zone A, which mix the zone's own names with guessed names."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Fault(NamedTuple):
 
 
 def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
-    """Takes the checks of some modules out of all rules."""
+    """Removes the given modules' checks from all rules."""
     names = {module.__name__ for module in modules}
     rules = {
         aspect: rule._replace(checks=tuple(c for c in rule.checks if c.__module__ not in names))

@@ -59,10 +59,10 @@ pytestmark = pytest.mark.usefixtures("confinement")
 EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "20"))
 FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
 
-#: The controllers that the people of zone A call.
+#: The controllers that the users of zone A call.
 CALLED = ("zone-a", "region", "global", "zone-b")
 
-#: What global may demand of all domains: the method that sets it, and its request.
+#: The requirements that global can impose on all domains, each as a method and its request.
 DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
     "verified software": (
         "UpdateSupplyPolicy",
@@ -107,7 +107,7 @@ seeds = st.integers(0, 2**32)
 
 
 class HostileZone(RuleBasedStateMachine):
-    """One federation, and what the people of zone A do to it."""
+    """A federation under attack from the users of zone A."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -142,7 +142,7 @@ class HostileZone(RuleBasedStateMachine):
             elif self._view_of_b is not None and failure is None:
                 self.heal()
 
-    # What they try.
+    # Attacks.
 
     @rule(
         who=people,
@@ -260,11 +260,11 @@ class HostileZone(RuleBasedStateMachine):
         self._run(self._fleet.heal())
         self.look()
 
-    # What must hold.
+    # Invariants.
 
     @rule()
     def look(self) -> None:
-        """Lets all writes arrive, and checks what they have done."""
+        """Waits for all writes to replicate, and checks their effects."""
         self._run(self._fleet.sync())
         assert self._sessions_of_others() == self._sessions, "a session of others has ended"
         assert self._run(self._fleet.view_of_b()) == self._view_of_b, "zone B has changed"

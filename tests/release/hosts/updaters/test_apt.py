@@ -22,7 +22,7 @@ Maintainer: Nobody <nobody@example.org>
 Description: a component of the tests
 """
 
-# Its service is "started" by writing down what it reads then.
+# "Starting" the service records the version and configuration that it would read.
 STARTS = "cat /opt/gateway/version {place}/config.json > {place}/running"
 HANGS = "touch {place}/hangs; sleep 1000"
 FAILS = "exit 1"
@@ -57,7 +57,7 @@ def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Pat
 
 
 def package(place: Path, version: str, postinst: str = STARTS, name: str = "gateway", control: str = "") -> Target:
-    """Makes a package, with its configuration."""
+    """Builds a package, with its configuration."""
     content = place / f"{name}-{version}"
     for name_in_package, text in {
         "DEBIAN/control": CONTROL.format(name=name, version=version) + control,
@@ -107,7 +107,7 @@ def publish(shared: Path, *targets: Target) -> None:
 
 
 def pair(place: Path, version: str, more: str = "", postinst: str = ":") -> tuple[Target, Target]:
-    """Makes `gateway`, and the version of `common` that it needs."""
+    """Builds `gateway`, and the version of `common` that it needs."""
     control = f"Depends: common (= {version}){more}\n"
     return package(place, version, postinst, control=control), package(place, version, ":", "common")
 
@@ -173,7 +173,7 @@ def test_previous_and_preinstalled_packages_are_retained(
     preinstalled.do("stage", "apply", target=Target("1"))
     assert versions(machine) == "common:1 gateway:1"
 
-    # What another package needs by now is not removed.
+    # A package that another package now depends on is not removed.
     preinstalled.do("stage", "apply", target=Target("3"))
     plugin = package(place, "1", ":", "plugin", "Depends: library\n")
     machine.run("dpkg", "--install", str(plugin.payload))
@@ -235,7 +235,7 @@ def test_recovers_from_a_kill_during_installation(
 
 
 def test_recovers_from_an_interrupted_dpkg_run(updater: Updater, place: Path, machine: Machine) -> None:
-    """dpkg was killed before it merged its journal, which makes apt refuse everything."""
+    """dpkg was killed before it merged its journal, which makes apt reject everything."""
     journal = "dpkg --status gateway | sed 's/^Status:.*/Status: install ok unpacked/' > /var/lib/dpkg/updates/0000"
     machine.run("sh", "-c", journal)
     assert machine.call("apt-get", "install", "gateway").returncode != 0

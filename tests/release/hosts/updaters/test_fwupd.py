@@ -25,7 +25,7 @@ OnlyTrusted=false
 NeedsReboot={needs_reboot}
 """
 
-# fwupd refuses to start in what it takes for a container.
+# fwupd does not start if it detects a container.
 SERVICE = """\
 [Unit]
 ConditionVirtualization=
@@ -61,14 +61,14 @@ class Webcam:
         machine.run("systemctl", "daemon-reload")
 
     def restart(self, *, needs_reboot: bool = False) -> None:
-        """Starts the machine anew. The webcam has version 1.2.2 again."""
+        """Reboots the machine, which resets the webcam to version 1.2.2."""
         self.machine.change_boot_id()
         settings = SETTINGS.format(needs_reboot=str(needs_reboot).lower())
         self.machine.write("/etc/fwupd/fwupd.conf", settings)
         self.machine.run("systemctl", "restart", "fwupd")
 
     def firmware(self, version: str, build: str = "") -> Target:
-        """Makes a firmware archive."""
+        """Builds a firmware archive."""
         blob = self.place / "firmware.bin"
         blob.write_text(version + build)
         description = self.place / "firmware.metainfo.xml"
@@ -108,7 +108,7 @@ def test_update_and_rollback(updater: Updater, webcam: Webcam) -> None:
     updater.do("apply", target=other)
     assert updater.inspect()["digest"] == other.digest
 
-    # Nothing is known of firmware that somebody else has installed, or that the device has lost.
+    # Firmware is unknown if it was installed manually, or if the device has lost it.
     by_hand = str(webcam.firmware("1.2.3", "by hand").payload)
     webcam.machine.run("fwupdmgr", "install", "-y", "--allow-reinstall", by_hand, WEBCAM)
     assert updater.inspect() == {"version": "1.2.3", "health": "ok"}

@@ -56,7 +56,7 @@ def place(shared: Path, request: pytest.FixtureRequest) -> Path:
 
 
 def release(machine: Machine, directory: Path, version: str, program: str = WORKS) -> Target:
-    """Makes an image that runs a shell script, with a configuration."""
+    """Builds an image that runs a shell script, with a configuration."""
     content = directory / f"image-{version}"
     command = json.dumps(["/bin/sh", "-c", program])
     machine.run("sh", "-c", MAKE_IMAGE, content, version, command)
@@ -196,7 +196,7 @@ def test_recovers_from_a_kill_while_stopping_the_old_container(
 
 def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
-    updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
+    updater.environment["IMAGE"] = "localhost:1/gateway"  # nothing listens there
     rejection = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
     assert rejection == (REFUSED, "no artifact is available for this version, and pulling is not allowed\n")
     assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
@@ -204,7 +204,7 @@ def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Pat
 
 
 def pack_image(machine: Machine, directory: Path, version: str, types: Sequence[str]) -> Target:
-    """Makes an image as a registry holds it, and the archive that the updating process makes of it."""
+    """Builds an image's registry blobs, and the archive into which the updater service packs them."""
     blobs, architecture = Blobs(), oci_architecture(os.uname().machine)
     layers = shell_layer(machine), layer({"version": version.encode()})
     command = ["/bin/sh", "-c", WORKS]

@@ -112,7 +112,7 @@ class Device:
         self.machine.run("systemctl", "restart", "rauc")
 
     def bundle(self, version: str, build: str = "") -> Target:
-        """Makes a signed bundle."""
+        """Builds a signed bundle."""
         content = self.place / f"bundle-{version}{build}"
         content.mkdir()
         content.joinpath("rootfs.img").write_bytes(f"{version}{build}".encode().ljust(4096, b"\0"))
@@ -179,7 +179,7 @@ def test_different_bundle_with_the_same_version_is_installed(updater: Updater, d
     updater.do("apply", target=other)
     assert updater.inspect()["digest"] == other.digest
 
-    # Nothing is known of a slot that somebody else has written.
+    # A slot that was written manually is unknown.
     old = Target("1.0", device.place / "1.0.raucb")
     device.machine.run("rauc", "install", str(old.payload))
     device.machine.run("rauc", "status", "mark-active", "other")

@@ -44,7 +44,7 @@ class ScriptedRegistry(ThreadingHTTPServer):
         return self.opened[-1]
 
     def tag(self, name: str, digest: str) -> None:
-        """Lets a tag name a manifest."""
+        """Points a tag at a manifest."""
         self.answers[f"/v2/app/manifests/{name}"] = HttpResponse(body=self.blobs[digest])
 
     def answer(self, request: Request) -> HttpResponse:

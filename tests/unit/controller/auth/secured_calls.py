@@ -19,7 +19,7 @@ from tests.support.fakes.memory_controller import MemoryController, child_contro
 
 
 class TlsCallContext:
-    """What a gRPC context says of a TLS connection."""
+    """A fake gRPC context for a TLS connection."""
 
     def __init__(self, presented: Credentials | None) -> None:
         self._shown = presented
@@ -41,7 +41,7 @@ class TlsCallContext:
 
 
 class Region:
-    """Bearers of region-a's controller, with a clock that stands until it is moved."""
+    """The client authenticator of region-a's controller, with a manual clock."""
 
     def __init__(self, tree: CertificateTree) -> None:
         self.tree = tree

@@ -24,7 +24,7 @@ from tests.support.fakes.memory_controller import ROOT, MemoryController, root_c
 
 REGION, ZONE, OTHER = "region-a", "edge-a1", "region-b"
 
-#: The methods of people and programs, and those of machines.
+#: The methods of users and programs, and those of machines.
 FOR_USERS = sorted(method for method, rule in METHODS.items() if not rule.machines)
 FOR_MACHINES = sorted(METHODS.keys() - set(FOR_USERS))
 

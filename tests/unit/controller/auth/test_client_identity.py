@@ -43,7 +43,7 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
     new["region-a"] = create_child_ca(new["global"], "region-a", now)
 
     def known() -> list[bool]:
-        """Of the domains and of the old and the new authority of each, who is taken."""
+        """Returns which clients are accepted, for each domain's old and new CA."""
         found = []
         for domain in old:
             for authority in (old[domain], new[domain]):

@@ -25,7 +25,7 @@ RULES = TokenRules(PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(second
 
 
 class Call:
-    """What a gRPC context says of a call over TLS."""
+    """A fake gRPC context for a TLS call."""
 
     def __init__(self, *metadata: tuple[str, str | bytes]) -> None:
         self._metadata = metadata
@@ -44,7 +44,7 @@ class Call:
 
 
 class Listener:
-    """People of region-a's controller, with a clock that stands until it is moved."""
+    """The user authenticator of region-a's controller, with a manual clock."""
 
     def __init__(self, directory: Path) -> None:
         self.now = utc_now()

@@ -40,7 +40,7 @@ ZONE = "edge-zone-a1"
 
 
 class RevocationHarness:
-    """Region-a's bearers, held against what is revoked; the zone's authority is known."""
+    """Region-a's client authenticator with revocation checks. The zone's CA is known."""
 
     def __init__(self, tree: CertificateTree) -> None:
         self.region = Region(tree)
@@ -56,7 +56,7 @@ class RevocationHarness:
         return int(self.region.now.timestamp() * 1000)
 
     def revoke(self, domain: str, by: MemoryController | None = None, **kind: Any) -> revocation_pb2.RevocationSpec:
-        """States a revocation, and has it heard of."""
+        """Writes a revocation, and notifies the revocation check."""
         spec = revocation_pb2.RevocationSpec(certificates=revocation_pb2.RevokedCertificates(**kind), reason="lost")
         spec.revoke_time.FromDatetime(self.region.now)
         writer = by or self.region.controller
@@ -183,7 +183,7 @@ def test_indirectly_presented_certificate_is_also_checked(harness: RevocationHar
 
 
 def renew_credentials(harness: RevocationHarness, *earlier: Credentials, name: str = "n1") -> Credentials:
-    """What was renewed from the last of a line, an hour later each."""
+    """Renews the last certificate of a lineage. Renewals are an hour apart."""
     at = harness.region.tree.made_at + len(earlier) * timedelta(hours=1)
     return harness.region.tree.leaf(ZONE, Kind.NODE, name, at=at, renewed_from=earlier[-1].leaf).read()
 
@@ -231,7 +231,7 @@ def test_third_party_certificate_can_be_revoked_by_its_plain_hash(harness: Revoc
 
 
 def test_renewal_does_not_evade_identity_revocation(harness: RevocationHarness) -> None:
-    """A zone that had not heard of it renewed later than until when the identity was revoked."""
+    """A zone that had not received the revocation renewed the certificate after the revocation's cutoff."""
     made_at = harness.region.tree.made_at
     first = harness.node()
     late = renew_credentials(harness, first)

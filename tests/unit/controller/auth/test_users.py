@@ -24,7 +24,7 @@ from tests.support.fakes.memory_controller import child_controller, root_control
 
 
 class Call:
-    """What a gRPC context says of a call with a token."""
+    """A fake gRPC context for a call with a token."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -34,7 +34,7 @@ class Call:
 
 
 class Region:
-    """The people of region-a's controller, which accepts no provider's tokens."""
+    """The user authenticator of region-a's controller, which has no OIDC provider."""
 
     def __init__(self, tree: CertificateTree) -> None:
         self.tree = tree

@@ -131,7 +131,7 @@ jwks = "jwks.json"
 
 
 def with_people(old: str = "", new: str = "") -> str:
-    """The zone's configuration with a listener for people, and one thing changed."""
+    """Returns the zone's configuration with a user listener and one change."""
     text = ZONE.replace("[listen]", '[listen]\nuser_address = "127.0.0.1:7443"') + PEOPLE
     assert not old or text.count(old) == 1
     return text.replace(old, new)

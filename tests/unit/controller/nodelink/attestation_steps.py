@@ -73,7 +73,7 @@ def attestation_state(controller: Controller, node: str = "n1") -> int:
 
 
 async def connect_attested_agent(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
-    """A node that has attested once, and was found as it said."""
+    """Connects an agent and completes one successful attestation."""
     agent = ScriptedAgent(controller)
     await agent.greet()
     await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))

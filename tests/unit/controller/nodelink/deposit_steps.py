@@ -14,7 +14,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_re
 
 @pytest.fixture
 async def behind(controller: Controller, relay: ScriptedRelay) -> None:
-    """The node n1 came through the relay, and is away."""
+    """Connects the node n1 through the relay, and disconnects it again."""
     await relay.bring(0, "n1")
     await recorded_of(controller, "n1")
     await relay.close(0)
@@ -22,7 +22,7 @@ async def behind(controller: Controller, relay: ScriptedRelay) -> None:
 
 
 def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any) -> relay_pb2.Deposit:
-    """What a relay kept of a node, as the node's agent signed it."""
+    """Returns agent-signed reports, as a relay buffers them."""
     batch = sign_report_batch(node, source, *reports, **fields)
     return relay_pb2.Deposit(node=node, source=source, batch=batch)
 

@@ -27,7 +27,7 @@ from tools.lab.waiting import until
 
 
 class Step:
-    """Takes a place, and keeps it until it is told to end."""
+    """Acquires a slot, and holds it until the test releases it."""
 
     def __init__(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
         self.end = asyncio.Event()

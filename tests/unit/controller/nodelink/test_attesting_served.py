@@ -47,7 +47,7 @@ QUARANTINED = lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
 
 @pytest.fixture(autouse=True)
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What runs out is looked for often: nobody here waits for seconds."""
+    """Shortens the expiry sweep interval, so that tests do not wait for seconds."""
     monkeypatch.setattr("controller.nodelink.attestation.SWEEP_INTERVAL_S", 0.1)
 
 
@@ -88,7 +88,7 @@ async def test_repeated_success_is_recorded_only_when_triggered(controller: Cont
     await set_attestation_policy(controller, "program")
     agent = await connect_attested_agent(controller)
     before = controller.replica.state.next_offset
-    # A link of the same run: challenged anew, and nothing of what it says is news.
+    # The same agent process reconnects. It is challenged again, and its statement is unchanged.
     again = ScriptedAgent(controller, run=agent.run)
     await again.greet()
     await again.say(attestation=agent_statement(again, await receive_challenge(again)))

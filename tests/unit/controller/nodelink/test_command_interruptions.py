@@ -91,7 +91,7 @@ async def test_standby_rejects_commands(directory: ControllerDirectory) -> None:
 
 
 async def known_key(controller: Controller) -> None:
-    """Has the node's key pinned, so that its next handshake writes nothing."""
+    """Pins the node's key, so that its next handshake writes nothing."""
     first = ScriptedAgent(controller)
     await first.greet()
     first.vanish()

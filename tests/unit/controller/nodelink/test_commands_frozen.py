@@ -30,7 +30,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 async def test_mutating_actions_wait_until_the_freeze_ends(controller: Controller, action: command_pb2.Action) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
-    # The emergency of somebody who has a role only below the root.
+    # An emergency command from a user who has a role only in a child domain.
     local = facts_pb2.CommandFact(
         command_id="local",
         action=action,

@@ -72,7 +72,7 @@ async def test_second_key_with_the_same_certificate_is_reported_while_the_first_
 async def test_duplicate_is_reported_across_relayed_and_direct_connections(
     controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
-    """The linked one is heard in its relay's batches only."""
+    """The connected agent's heartbeats arrive only in its relay's batches."""
     assert (await relay.bring(0, "n1", "s1", vouching=own)).HasField("welcome")
     copy = await ScriptedAgent(controller, shown=own).greet()
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
@@ -106,7 +106,7 @@ async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_respond
 
 
 async def live_in_the_zone(controller: Controller, run: str = "true") -> None:
-    """The node lives in a zone with a controller of its own, where a run of its agent is linked."""
+    """Places the node in a zone that has its own controller, with an agent process connected there."""
     state = connectivity_pb2.LinkState(mode=LIVE, run=run)
 
     def decide(proposal: Proposal) -> None:
@@ -168,7 +168,7 @@ async def test_duplicate_requires_separate_sightings_during_one_uninterrupted_li
     assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 0.0)
     assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 59.0)
     assert seen.is_duplicate(facts, ZONE, "n1", "copy", 60.0)
-    # Its agent was linked anew meanwhile: it may have been here in between.
+    # The agent has reconnected to the zone since, so it may have been here in between.
     await live_in_the_zone(zone, "again")
     assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 61.0)
     assert not seen.is_duplicate(facts, ZONE, "n1", "other", 130.0)

@@ -20,7 +20,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1")
 
 
 def test_nodes_enroll_after_a_start_from_the_store() -> None:
-    """Such a start fills the state after the services were made, from a state of its own."""
+    """Such a start loads the state from a separate copy, after the services have been created."""
     root = Ed25519Signer.generate()
     known = MemoryController("global-control", ROOT, root)
     known.submit(

@@ -149,7 +149,7 @@ async def test_node_retains_reports_that_a_relay_has_buffered(controller: Contro
         yield Response(fence=FORGED, report_ack={"sequence": len(batches[0].reports)})
 
     link_manager = controller.host.node_links.link_manager
-    journal, link_manager.journal = link_manager.journal, None  # The controller is away.
+    journal, link_manager.journal = link_manager.journal, None  # The controller is offline.
     async with thief(controller, keep) as relay, node(controller, tmp_path, relay) as database:
         await until(lambda: database.node(NODE)["frames_refused"])
         assert (batches[0].first_sequence, bool(batches[0].signature)) == (1, True)

@@ -59,7 +59,7 @@ def incident(controller: Controller, node: str = "n1") -> Any:
 
 
 async def rejection_incident(controller: Controller, answer: Any, word: str, of: str = "n1") -> Any:
-    """The incident that a refusal left on the node `of`. No other caller leaves one on n1."""
+    """Returns the incident that a rejection recorded on the node `of`. No other caller records one on n1."""
     assert answer.goodbye.reason == IDENTITY, answer
     assert word in answer.goodbye.message
     assert of == "n1" or incident(controller) is None
@@ -125,7 +125,7 @@ async def test_relay_certificate_endorses_the_relays_own_node(controller: Contro
 
 
 async def test_voucher_from_another_handshake_is_rejected(controller: Controller, own: Credentials) -> None:
-    """What a relay heard once: the certificate is right, and the signature is over another nonce."""
+    """A relay replays a voucher: the certificate is valid, but the signature covers another nonce."""
     first = ScriptedAgent(controller, shown=own)
     await first.say(hello=first.hello())
     heard = first.proof(await first.hear())
@@ -257,7 +257,7 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
 async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
     controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
-    """Its key was vouched for by one certificate; the one that is revoked may be of the line of that, or another."""
+    """One certificate vouched for the key. The revoked certificate may or may not be in the same lineage."""
 
     async def problem() -> str:
         await relay.say(deposit=deposit("v1"))
@@ -281,7 +281,7 @@ async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
     assert (await relay.bring(1, "n1", vouching=other)).HasField("welcome")
     await relay.close(1)
     assert pinned_key(controller).certificate == fingerprint(other.leaf)
-    # One that never vouched here, and is known to be the node's.
+    # A certificate that is known to be the node's, but has never vouched for its key here.
     await revoke(controller.leaf(Kind.NODE, "n1"), "node:n1")
     assert "was revoked" in await problem()
     await controller.clock.advance(seconds=1)
@@ -313,7 +313,7 @@ async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(
 
 
 async def test_different_key_is_rejected_even_with_a_valid_voucher(controller: Controller, own: Credentials) -> None:
-    """A host that was set up anew and a stolen certificate look alike: an operator decides."""
+    """A reinstalled host is indistinguishable from a stolen certificate, so an operator must decide."""
     agent = ScriptedAgent(controller, shown=own)
     await agent.greet()
     agent.vanish()

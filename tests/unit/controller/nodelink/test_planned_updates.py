@@ -48,7 +48,7 @@ def baseline(controller: Controller) -> attestation_pb2.AttestationBaseline:
 
 
 async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) -> None:
-    """Has the node attest now, and waits for the result."""
+    """Requests an attestation, and waits for the result."""
     before = get_attestation(controller).trigger_time
     await request_attestation(controller)
     await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))

@@ -62,7 +62,7 @@ async def harness(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIte
 
 
 async def wait_for_stream_error(call: Any) -> grpc.aio.AioRpcError:
-    """How a stream ends."""
+    """Returns the error with which a stream closes."""
     with pytest.raises(grpc.aio.AioRpcError) as ended:  # noqa: PT012 frames may come before
         while await call.read() is not grpc.aio.EOF:
             pass

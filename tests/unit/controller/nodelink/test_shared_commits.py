@@ -131,7 +131,7 @@ async def test_the_last_report_of_an_agent_that_stops_is_committed(controller: C
 
 
 async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]]], int]:
-    """Lets nodes report over links that break, to leaders that end. Returns their events, and the commits of these."""
+    """Sends node reports across disconnects and failovers. Returns their events and commits."""
     rng, directory = random.Random(seed), ControllerDirectory(path)
     made: dict[str, list[Report]] = {f"n{number}": [] for number in range(4)}
     agents: dict[str, ScriptedAgent] = {}

@@ -61,7 +61,7 @@ async def test_relayed_attestation_statement_is_not_a_protocol_error(
     controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
-    # It answers no challenge, which is no breach of the protocol: the link goes on.
+    # An unsolicited statement is not a protocol violation, so the link stays open.
     await relay.request(0, signed=sign_frame(unsigned_statement(token), token))
     await relay.request(0, signed=sign_frame(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1

@@ -61,7 +61,7 @@ def stage_chunks(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> StagedBac
 
 
 def rejection_reason(*chunks: nodelink_pb2.ReplayChunk) -> str:
-    """The reason for which the last of some chunks is refused; what came before it stays as it was."""
+    """Returns why the last chunk is rejected, and checks that the earlier chunks stay staged."""
     staging = stage_chunks(*chunks[:-1])
     before = (list(staging.reports), staging.head, staging.next_chunk)
     with pytest.raises(BacklogViolation) as violation:

@@ -72,7 +72,7 @@ def shown_by(agent: ScriptedAgent) -> x509.Certificate:
 
 
 def recompute_chain(agent: ScriptedAgent, chunk: Chunk) -> None:
-    """What a forger without the key can do: the chain is right, the signature stays."""
+    """Forges a chunk without the key: recomputes the hash chain, but keeps the old signature."""
     head = chain_start(agent.node, agent.source, 1)
     for raw in chunk.reports:
         head = chain_next(head, raw)

@@ -20,7 +20,7 @@ REPORTS = 6
 
 
 def record_backlog(directory: Path) -> None:
-    """An agent that recorded reports, began to send them, and heard nothing but that the first arrived."""
+    """Simulates an agent that recorded reports and started to send them, but got only the first acknowledged."""
     state = StateDir.open(directory)
     backlog = Backlog(state.database, AgentIdentity(state.database, NODE))
     for number in range(REPORTS):
@@ -31,7 +31,7 @@ def record_backlog(directory: Path) -> None:
 
 
 def replay_backlog(directory: Path) -> StagedBacklog:
-    """What a controller makes of the replay of that agent. Raises `BacklogViolation`."""
+    """Stages the agent's replay as a controller would. Raises `BacklogViolation`."""
     state = StateDir.open(directory)
     try:
         identity = AgentIdentity(state.database, NODE)

@@ -32,7 +32,7 @@ async def greet(controller: Controller, shown: Credentials) -> None:
 
 
 async def history(controller: Controller) -> list[Any]:
-    """What the node's events say of its certificates, newest first."""
+    """Returns the certificate history in the node's events, newest first."""
     request = node_pb2.ListEventsRequest(node="n1", aspects=["trust_chain"])
     return [event.record for event in (await controller.stub.ListEvents(request)).events]
 

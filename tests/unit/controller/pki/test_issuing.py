@@ -27,7 +27,7 @@ PASSPHRASE = b"a long passphrase"
 
 
 class Region:
-    """The issuer of region-a's controller, with a clock that stands until it is moved."""
+    """The issuer of region-a's controller, with a manual clock."""
 
     def __init__(self, tree: CertificateTree, directory: Path) -> None:
         self.tree = tree
@@ -122,7 +122,7 @@ def test_successor_ca_is_used_once_published(region: Region) -> None:
         region.issuer.check_published()
     region.state_authorities(new, old)
     region.issuer.check_published()
-    # Its own certificate is of the old one still, and machines have theirs of the new one.
+    # The controller's certificate is still from the old CA, while machines get theirs from the new CA.
     assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
 

@@ -63,7 +63,7 @@ class RandomFleet:
         self._domains = domains
         self.homes: dict[str, str] = {}
         self.epochs: dict[str, int] = {}
-        #: Moves of which the old domain has not heard yet. It does before the next move.
+        #: Moves that the old domain has not received yet. They are delivered before the next move.
         self._late_placements: dict[str, facts_pb2.Placement] = {}
 
     @property

@@ -82,7 +82,7 @@ async def test_closed_subscription_and_listener_get_no_more_commits() -> None:
 
 
 async def test_watcher_cancellation_is_not_lost_when_it_races_with_a_commit() -> None:
-    """As a watch whose bearer's certificate that commit revokes."""
+    """This happens when the commit revokes the watching client's certificate."""
     changes = Changes()
 
     async def watch() -> None:
@@ -91,7 +91,7 @@ async def test_watcher_cancellation_is_not_lost_when_it_races_with_a_commit() ->
                 await subscription.next(60.0)
 
     watching = asyncio.create_task(watch())
-    for _ in range(3):  # Until it waits, with whatever it waits by.
+    for _ in range(3):  # Yield until the watcher blocks, regardless of how it waits.
         await asyncio.sleep(0)
     changes.publish(AppliedCommit(1))
     asyncio.get_running_loop().call_soon(watching.cancel)

@@ -104,7 +104,7 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
     for name in path.split("."):
         field = value.DESCRIPTOR.fields_by_name[name]
         is_message = field.message_type is not None and not field.is_repeated
-        # What is below an unset message has its empty value; an unset time or duration is none.
+        # The fields of an unset message have their default values, but an unset time or duration has no value.
         is_time = is_message and field.message_type.full_name.startswith("google.protobuf.")
         if is_time and not value.HasField(name):
             return None
@@ -346,7 +346,7 @@ def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str)
     assert set() < by_columns(text) == by_interpreter(equal) < by_columns("")
 
 
-# What is refused.
+# Invalid filters.
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ class ReplicaInstance:
             self.changes.publish(applied)
 
     def settle(self) -> None:
-        """Reads all that is to be read."""
+        """Processes all pending reads."""
         self.live.columns.mark_expired(self._controller.now_ms)
         while self.live.refresh_slice(50):
             pass

@@ -63,7 +63,7 @@ def test_group_equals_the_sum_of_its_domains_after_every_change(seed: int) -> No
 
 
 def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], rng: random.Random) -> None:
-    """Has many nodes run another version and drift, as a new policy does."""
+    """Makes many nodes run another version and drift, as a new policy would."""
     changed = [
         summary._replace(drift_score=1.0, governing_policy="1.6.0") if rng.random() < 0.5 else summary
         for _, summary in held

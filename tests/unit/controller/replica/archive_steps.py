@@ -35,7 +35,7 @@ async def write_reports(at: CompactingReplica, count: int) -> None:
 
 
 async def fill_archive(at: CompactingReplica, count: int) -> list[Segment]:
-    """Has a replica write reports until there are archived segments. Returns them."""
+    """Writes reports until the replica has archived segments, and returns the segments."""
     await at.write(1)
     await write_reports(at, count)
     await at.stored()

@@ -1,4 +1,4 @@
-"""Another replica, which copies only when a test says so."""
+"""A second replica that copies only on demand."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def policy_key(number: int) -> Key:
 
 
 class JournalHarness:
-    """A journal on a real log, and what it told."""
+    """A journal on a real log, with a record of its callbacks."""
 
     def __init__(self, log: GatedLog, lease: LeadershipLease) -> None:
         self.log = log

@@ -16,7 +16,7 @@ BATCH = "/souverix.v1.NodeService/BatchCreateNodes"
 
 
 class LaggingRoot:
-    """The root's replica, which has not heard yet what its region wrote."""
+    """A root replica that has not yet received its region's writes."""
 
     def __init__(self) -> None:
         self.root = root_controller()
@@ -26,7 +26,7 @@ class LaggingRoot:
         self.arrivals = WriteArrivalWaiter(self.state, self.changes)
 
     def hear(self) -> None:
-        """Takes in what the region wrote."""
+        """Receives the region's writes."""
         self.root.receive_from(self.region)
         for commit in self.root.commits[self.state.next_offset :]:
             self.changes.publish(self.state.apply(commit.offset, commit))

@@ -26,7 +26,7 @@ SIGNER = Ed25519Signer.generate()
 
 
 class ObservedLog(GatedLog):
-    """Lets a test take away the leases it hands out."""
+    """Records its leases, so that a test can revoke them."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)

@@ -50,7 +50,7 @@ def _no_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def run_retention(retained: ArchivePruner, days: int) -> None:
-    """Does all that is due some days from now."""
+    """Runs all retention work that is due a number of days from now."""
     for passed_ms in (0, days * DAY_MS):
         await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
 

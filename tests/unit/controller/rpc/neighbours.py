@@ -1,4 +1,4 @@
-"""The root's controller with roles enforced, two domains side by side, and somebody who administers one of them."""
+"""A root controller with RBAC, two sibling domains, and an administrator of one of them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),), "timeout": DE
 
 
 async def start_with_rbac(tree: ControllerTree) -> None:
-    """Starts all controllers with roles enforced."""
+    """Starts all controllers with RBAC enabled."""
     for place in tree.places.values():
         place.config = dataclasses.replace(place.config, access=AccessSection("enforce", ("user:admin",)))
     await tree.start()

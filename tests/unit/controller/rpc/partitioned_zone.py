@@ -1,4 +1,4 @@
-"""A zone that enforces roles and has no link to the root above it, with one person for each role."""
+"""A zone with RBAC that is partitioned from the root, and has one user for each role."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class PartitionedZone:
         await self.here.receive_from(self.top)
 
     async def lose(self, key: Key, loser: Any, winner: Any) -> Any:
-        """Makes a conflict. Returns the request that restores its loser."""
+        """Creates a conflict. Returns the request that restores the losing value."""
         await self.top.receive_from(self.here)
         await _write(self.top, key, loser, unconfirmed=True)
         await _write(self.here, key, winner)

@@ -68,7 +68,7 @@ def create_binding_call(binding_id: str) -> Call:
     return ("access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec})
 
 
-#: What the zone has before it is cut off.
+#: The calls that populate the zone before the partition.
 BEFORE: list[Call] = [
     ("domain", "CreateDomain", {"domain_id": "lab", "spec": {"parent": ZONE}}),
     ("policy", "CreatePolicy", {"domain": "lab", "policy_id": "lab", "spec": {"components": app("9")}}),

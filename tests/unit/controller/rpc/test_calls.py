@@ -30,7 +30,7 @@ from tools.lab.waiting import DEADLINE_S, until
 
 @dataclass
 class ScriptedService:
-    """A service whose methods do what a test says."""
+    """A service whose methods the test scripts."""
 
     raises: Exception | None = None
     callers: list[Caller] = field(default_factory=list)

@@ -122,7 +122,7 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
 
 
 async def visible_error(root: Controller, method: MethodDescriptor, request: Any) -> str:
-    """Returns all that Alice learns from the refusal of a call, or "allowed"."""
+    """Returns everything that a call's error reveals to Alice, or "allowed"."""
     call = getattr(root.stub, method.name)(request, **ALICE)
     try:
         await (call.read() if method.server_streaming else call)

@@ -54,7 +54,7 @@ async def test_forwarded_write_runs_the_same_handler_as_the_original_user(root: 
         ("/souverix.v1.PolicyService/NoSuch", b"", grpc.StatusCode.UNIMPLEMENTED),
         ("CreatePolicy", b"", grpc.StatusCode.UNIMPLEMENTED),
         (f"{METHOD}/WatchPolicies", b"", grpc.StatusCode.UNIMPLEMENTED),
-        # What reads is not passed on.
+        # Reads are not forwarded.
         (f"{METHOD}/ListPolicies", b"", grpc.StatusCode.UNIMPLEMENTED),
         (f"{METHOD}/CreatePolicy", b"\xff\xff", grpc.StatusCode.INVALID_ARGUMENT),
     ],

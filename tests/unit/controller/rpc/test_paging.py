@@ -8,7 +8,7 @@ from controller.rpc.paging import MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_TOKEN_BYTES
 from federation.errors import InvalidWrite
 from souverix.v1 import node_pb2, policy_pb2
 
-#: What gRPC clients take unless told otherwise.
+#: The default receive limit of gRPC clients.
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 

@@ -29,7 +29,7 @@ class ReconcilerCounts:
 
 
 class Clock:
-    """A clock that stands still until it is moved."""
+    """A manual clock."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -56,7 +56,7 @@ def queue(errors: ReconcilerCounts) -> WorkQueue[str]:
 
 
 def drain_due_keys(queue: WorkQueue[str]) -> list[str]:
-    """All keys that are due, looked at without a failure."""
+    """Returns all due keys, and marks them as successfully processed."""
     found = []
     for key in queue.pop_due(math.inf):
         found.append(key)

@@ -16,7 +16,7 @@ def blob_store(controller: Controller) -> BlobStore:
 
 
 async def write_inventory(controller: Controller, node: str, *chunks: bytes, stored: bool = True) -> StreamId:
-    """Commits an inventory that names these chunks; the stream it stands in."""
+    """Commits an inventory that references these chunks, and returns its stream."""
     value = observation_pb2.BlobRef(name="packages", digest="sha256:whole")
     for data in chunks:
         value.chunks.add(digest=sha256_digest(data), size_bytes=len(data))
@@ -31,7 +31,7 @@ async def write_inventory(controller: Controller, node: str, *chunks: bytes, sto
 
 
 def acknowledged_sequence(controller: Controller, stream: StreamId) -> int:
-    """How far the parent acknowledged a stream to this controller."""
+    """Returns the last sequence number of a stream that the parent has acknowledged."""
     parent = controller.links.parent
     return parent.session.acked.get(stream, 0) if parent is not None else 0
 

@@ -27,7 +27,7 @@ async def pair(tree: ControllerTree) -> ControllerTree:
 
 @pytest.fixture
 async def childless(tree: ControllerTree) -> ControllerTree:
-    """ "global" alone. Its child "zone" is not started, so that a test can play it."""
+    """Only "global" runs. Its child "zone" is not started, so that a test can script it."""
     root = tree.add("global")
     tree.add("zone", "global")
     await root.start()

@@ -16,7 +16,7 @@ async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(t
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")
-    # All have the clock of this machine, so the root claims that there is another one above it.
+    # All controllers share this machine's clock, so the root claims to have another clock upstream.
     await tree["global"].start()
     tree["global"].replica.steady_clock.parent_ms = lambda: wall_clock_ms() - BEHIND_MS
     await tree["region"].start()

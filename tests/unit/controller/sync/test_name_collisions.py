@@ -80,7 +80,7 @@ async def items(controller: Controller, count: int, kind: int = CLASH) -> list[a
 
 
 async def in_sync(controller: Controller, mark: str) -> None:
-    """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
+    """Waits until a controller's writes have reached its parent, and those in its own domain have reached the root."""
     reply = await controller.create_policy(controller.domain, mark, durable_at="global")
     assert "global" in reply.receipt.durable_at
     await until(lambda: controller.links.parent and controller.links.parent.session.is_in_sync, "level")
@@ -140,7 +140,7 @@ async def test_collision_from_before_a_restart_is_found_by_the_next_session(sibl
 
 
 async def carry(exporter: Controller, importer: Controller, directory: Path) -> int:
-    """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
+    """Transfers a controller's pending events to a neighbour in a bundle. Returns the import's outcome."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
     peer = get_bundle_peer(replica.config, replica.state, importer.name)
     order = ExportOptions(peer, now_ms, now_ms + 3_600_000, None, None, {})

@@ -41,7 +41,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
 
 
 async def sync(tree: ControllerTree) -> None:
-    """Makes the region sync now, and waits until the top knows of it."""
+    """Triggers a sync at the region, and waits until the root knows about it."""
     root, began_ms = tree["global"], get_current_freshness(tree["global"].replica).now_ms
     async for _ in tree["region"].links.sync_now(20):
         pass

@@ -51,7 +51,7 @@ async def keep(pair: ControllerTree, kind: data_policy_pb2.DataKind) -> None:
 
 
 def audited_denials(controller: Controller) -> list[str]:
-    """The reasons of all refusals in the controller's audit log."""
+    """Returns the reasons of all denials in the controller's audit log."""
     records = [item.write.body() for item in controller.replica.state.audits]
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]
 

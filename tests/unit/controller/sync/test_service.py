@@ -115,7 +115,7 @@ async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tre
 
 
 def session_tasks() -> list[str]:
-    """What the sessions of this process do now."""
+    """Returns the running session tasks in this process."""
     names = [getattr(task.get_coro(), "__qualname__", "") for task in asyncio.all_tasks()]
     return [name for name in names if name.startswith("SessionDriver.")]
 

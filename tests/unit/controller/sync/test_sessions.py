@@ -59,7 +59,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTre
         await until(lambda n=number: root.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
     held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
     await until(lambda: all(root.replica.state.received(s) == n for s, n in held.items()), "equal streams")
-    # Nothing was taken twice: every event of the child stands in one commit of the parent.
+    # Nothing was stored twice: each of the child's events is in exactly one of the parent's commits.
     mine = [s for s in held if s.origin.controller == "zone-control"]
     offset, seen = 0, dict.fromkeys(mine, 0)
     while commits := await root.replica.read_commits(offset, 1 << 20):
@@ -222,7 +222,7 @@ async def test_gap_closes_the_session_so_that_positions_are_compared_again(child
 
 
 async def test_request_to_truncate_unknown_events_closes_the_session(pair: ControllerTree) -> None:
-    """The parent sends nothing more after its demand, so the link would stand still."""
+    """The parent sends nothing after its request, so the link would otherwise stall."""
     zone, root = pair["zone"], pair["global"]
     first = root.links.children[zone.name]
     stream = next(s for s in root.replica.state.streams if s.origin.controller == root.name)

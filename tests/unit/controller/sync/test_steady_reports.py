@@ -22,7 +22,7 @@ REPORT = Key("zone", "nodes/n1", ACTUAL_STATE)
 
 @pytest.fixture
 async def zone(tree: ControllerTree) -> AsyncIterator[Controller]:
-    """It commits twenty reports a second."""
+    """A zone that commits twenty reports per second."""
     tree.add("global")
     zone = tree.add("zone", "global")
     await tree.start()

@@ -17,7 +17,7 @@ METHOD = "souverix.v1.NodeService/GetNode"
 
 
 class CallAborted(Exception):
-    """How gRPC ends a handler that has refused its call."""
+    """The exception with which gRPC aborts a handler."""
 
 
 class Call:

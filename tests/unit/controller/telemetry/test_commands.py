@@ -26,7 +26,7 @@ def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) 
 
 
 def notify_last_commit(root: MemoryController, telemetry: RecordingTelemetry) -> None:
-    """Tells the root's last commit."""
+    """Reports the root's last commit to the telemetry."""
     assert root.last_applied is not None
     CommandTraces(telemetry, root.state, root.name).on_commit(root.last_applied)
 

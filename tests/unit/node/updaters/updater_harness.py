@@ -36,7 +36,7 @@ PATH="${PATH#*:}" exec "${0##*/}" "$@"
 
 @dataclass(frozen=True)
 class Target:
-    """What an updater is asked for: a version with its content, and a configuration."""
+    """An updater's target: a version with its content, and a configuration."""
 
     version: str = ""
     payload: Path | None = None
@@ -115,7 +115,7 @@ class Updater:
         return dict(line.split("=", 1) for line in lines)
 
     def measure(self) -> Measurement:
-        """Returns what the updating process makes of `inspect`. The files are those that the updater sees."""
+        """Returns the updater service's measurement from `inspect`, using the files that the updater sees."""
         root = self.machine.root if self.machine else ""
         output = self.call("inspect")[1].replace("file_root=", f"file_root={root}")
         return parse_inspection(output, FileChecker(lambda: 0.0))

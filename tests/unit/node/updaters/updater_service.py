@@ -1,4 +1,4 @@
-"""The real updating process with one component, which gets its targets as from an agent."""
+"""Runs the real updater service with one component, and sets its targets as an agent would."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Application:
 
     @property
     def record(self) -> records.ComponentRecord:
-        """What the process has written down."""
+        """The service's stored record of the component."""
         return records.read_record(self._shared, records.ComponentRecord) or records.ComponentRecord()
 
     def after(self, action: Callable[[], object]) -> tuple[UpdateState, str]:

@@ -18,7 +18,7 @@ HOOK = '#!/bin/sh\n[ ! -e "$DIRECTORY/busy" ] || { echo noise; echo "a call is o
 
 
 class Node:
-    """The components of one updating process, with clocks that the test sets."""
+    """The components of one updater service, with manual clocks."""
 
     secrets_directory = ""
 
@@ -89,7 +89,7 @@ class Node:
         return self.record(name).updates[0].reason
 
     def kill(self, name: str = "app") -> Path:
-        """Lets the active release fail. Returns the file that does so."""
+        """Makes the active release fail. Returns the marker file that causes the failure."""
         file = (self.path / name / "current/bad").resolve()
         file.touch()
         return file

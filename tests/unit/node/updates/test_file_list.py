@@ -14,7 +14,7 @@ from tools.lab.waiting import wait_until
 
 
 def create_listed_files(directory: Path, *names: str) -> FileList:
-    """Makes files that contain their names, and their list."""
+    """Builds files that contain their names, and their list."""
     for name in names:
         directory.joinpath(name).write_text(name)
     lines = (f"{hashlib.sha256(name.encode()).hexdigest()}  ./{name}\n" for name in names)

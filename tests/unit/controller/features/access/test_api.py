@@ -21,7 +21,7 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 
 @pytest.fixture
 async def rbac_root(tmp_path: Path) -> AsyncIterator[Controller]:
-    """The root's controller with roles enforced, and regions a and b."""
+    """A root controller with RBAC, and regions a and b."""
     section = AccessSection("enforce", ("user:admin",))
     async with serve_root(tmp_path / "root", access=section) as controller:
         for region in ("region-a", "region-b"):

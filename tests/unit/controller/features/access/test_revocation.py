@@ -230,7 +230,7 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
 
 
 async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(tmp_path: Path) -> None:
-    """It is not even master of its domain, and has no autonomy: what is lost there is told there."""
+    """A lost certificate can be revoked locally, even by a zone without authority or autonomy."""
     async with serve_zone(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
         assert made.revocation.domain == "edge-a1"

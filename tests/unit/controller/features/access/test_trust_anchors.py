@@ -30,7 +30,7 @@ PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 
 
 class Top:
-    """The root's controller as it runs, and the files of the authorities that it is told of."""
+    """A running root controller, and its configured CA files."""
 
     def __init__(self, federation: LocalFederation, replica: Replica) -> None:
         self.certificates = federation.certificates

@@ -45,7 +45,7 @@ def gaps_in(reply: Any) -> dict[str, int]:
 
 
 async def wait_for_items(root: Controller, count: int, saying: str = "") -> list[Any]:
-    """Waits for so many items. One of them has a text in its title, cause or next step."""
+    """Waits for a number of attention items, one of which has the text in its title, cause or next step."""
     request = attention_pb2.ListAttentionItemsRequest(kinds=["ATTENTION_KIND_VULNERABILITY"])
 
     async def matching() -> Any:

@@ -31,7 +31,7 @@ def message_of(item: QueueItem) -> attention_pb2.AttentionItem:
 
 
 class Told:
-    """A queue, and one receiver that hears of it."""
+    """An attention queue with one alert receiver."""
 
     def __init__(self) -> None:
         self._conditions: dict[str, list[Condition]] = {}
@@ -61,7 +61,7 @@ class Told:
         self.announced.enqueue(messages, 1_000)
 
     def settle(self, **options: bool) -> None:
-        """Lets everything last for long enough."""
+        """Advances time until all pending items are old enough to announce."""
         self.look(**options)
         self.now_s += DELAY_S
         self.look(**options)
@@ -72,7 +72,7 @@ class Told:
         self.announced = Announcements(receivers_pb2.WebhookRecord.FromString(stored), DELAY_S)
 
     def sent(self) -> list[tuple[str, str]]:
-        """Sends all that waits: type and resource."""
+        """Sends all pending alerts, and returns the type and resource of each."""
         found = []
         while (message := self.announced.next_message()) is not None:
             found.append((message.type, message.item.resource))
@@ -212,7 +212,7 @@ def test_more_severe_item_is_sent_even_if_the_record_is_full() -> None:
             )
             for number in range(600)
         ]
-        for _ in range(10):  # What was sent leaves room for more.
+        for _ in range(10):  # Sent alerts free capacity for more.
             announced.enqueue(
                 [(WebhookEventType.STARTED, item, item.id) for item in items if item.id not in announced.open_items],
                 1_000,

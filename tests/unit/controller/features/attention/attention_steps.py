@@ -1,4 +1,4 @@
-"""Gives nodes a reason for attention, and reads and marks their items."""
+"""Causes node problems, and reads and marks the resulting attention items."""
 
 from __future__ import annotations
 

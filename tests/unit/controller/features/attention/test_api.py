@@ -211,7 +211,7 @@ async def test_mark_does_not_apply_to_the_next_occurrence(root: Controller) -> N
 
 
 async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> None:
-    """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
+    """A node's policy may predate the first occurrence, so its time alone cannot distinguish occurrences."""
     await create_nodes(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired)))

@@ -72,7 +72,7 @@ async def root(tmp_path: Any) -> AsyncIterator[Controller]:
 
 @contextlib.asynccontextmanager
 async def run_feed(root: Controller) -> AsyncIterator[AttentionFeed]:
-    """A queue of its own over a controller's state, complete."""
+    """Runs a separate, fully loaded attention feed on a controller's state."""
     feed = AttentionFeed(root.replica, list, Signals())
     task = asyncio.create_task(feed.run())
     try:
@@ -107,7 +107,7 @@ def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
 
 
 async def add_unhealthy_nodes(root: Controller) -> None:
-    """Nodes in every kind of trouble that facts tell of."""
+    """Adds nodes with every kind of problem that can be derived from their records."""
     await create(root, "away", "alone", "hot", "old", "waived", "flaps", "fine", "back", "fast", "forged", "stuck")
     await write(root, "nodes/away", LINK_STATE, link(5))
     await write(root, "nodes/alone", LINK_STATE, link(4))

@@ -261,7 +261,7 @@ def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node)
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "drifted fields: components.app.target_version; drift" in found.message
-    # What the node applied later dates it, but never beyond the report: its clock may be wrong.
+    # A later apply time dates the item, but is capped at the report time because the node's clock may be wrong.
     node.report(components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9))
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 

@@ -156,7 +156,7 @@ steps = st.lists(
 def test_items_depend_only_on_the_latest_conditions_from_each_source(
     history: list[tuple[int, AttentionKind | None, int, Severity]], chance: random.Random
 ) -> None:
-    """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no fact dates."""
+    """Incremental updates and a rebuild in any order give the same items, except for times that are not recorded."""
     last: dict[str, list[Condition]] = {}
     conditions: dict[str, list[Condition]] = {}
     live = AttentionQueue(lambda subject: conditions.get(subject, []), 3)

@@ -213,7 +213,7 @@ async def test_accepting_measurements_requires_their_current_digest(controller: 
     assert [(register.register, register.value) for register in held.baseline.registers] == [("r", register_value(2))]
     assert held.baseline.public_key == KEY
     assert held.baseline.reason == "the new release"
-    # It is for the next statement to verify the node; that is demanded.
+    # Only the next statement can verify the node, so the controller requests one.
     assert held.attestation.state == FAILED
     assert held.HasField("trigger")
 

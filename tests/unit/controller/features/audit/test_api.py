@@ -104,7 +104,7 @@ async def test_entries_are_listed_newest_first_across_streams_and_pages(
 
 
 async def test_late_entries_are_ordered_by_their_timestamp(federation: UnlinkedFederation, top: Controller) -> None:
-    """As a restored controller takes back what its peers hold, or one that was cut off brings what it has."""
+    """This happens when a restored controller refills from its peers, or a partitioned one reconnects."""
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(0, 8, 2):
         await audit(zone, number, "edge-zone-a1")
@@ -206,7 +206,7 @@ async def test_a_follower_that_reconnects_misses_nothing(federation: UnlinkedFed
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
     async def follow(request: audit_pb2.WatchAuditEntriesRequest, count: int) -> list[str]:
-        """Reads so many entries, then hangs up; the request goes on from there."""
+        """Reads a number of entries and disconnects. The request then resumes after them."""
         seen: list[str] = []
         async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:
             async for step in watch:

@@ -42,7 +42,7 @@ ADMIN, ALICE, OPERATOR = "user:admin", "user:alice", "user:operator"
 
 @dataclass(frozen=True)
 class Decision:
-    """A call, and what the audit log must say of it."""
+    """A call and its expected audit entry."""
 
     act: Callable[[Controller, Any], Awaitable[Any]]
     principal: str
@@ -193,7 +193,7 @@ def as_(principal: str) -> Any:
 
 @pytest.fixture
 async def rbac_root(tmp_path: Path) -> AsyncIterator[Controller]:
-    """The root's controller with roles enforced, a node, a binding, and somebody with half the rights."""
+    """A root controller with RBAC, a node, a binding, and a user with partial permissions."""
     async with serve_root(tmp_path / "root", access=AccessSection("enforce", (ADMIN,))) as controller:
         node = node_pb2.CreateNodeRequest(domain="global", node_id="n1")
         await controller.stub.CreateNode(node, **as_(ADMIN))
@@ -218,7 +218,7 @@ async def test_security_decision_has_a_complete_audit_entry(rbac_root: Controlle
         await decision.act(rbac_root, as_(decision.principal))
     except grpc.aio.AioRpcError:
         assert decision.outcome != ALLOWED, name
-    # What another did to bring it about is on record as well.
+    # The other user's contribution is audited too.
     [record] = [r for r in entries(rbac_root, before) if r.principal == decision.principal]
     assert record.action == decision.action
     assert record.outcome == decision.outcome

@@ -23,7 +23,7 @@ class ConflictingPair:
         self.top, self.zone = root, zone
 
     async def disagree(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
-        """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
+        """Writes at both controllers during a partition, the zone last, and syncs. Returns the zone's conflict."""
         stamp = ms_to_hlc(time.time_ns() // 1_000_000)
         upper = upper or policy_pb2.PolicySpec(version="from-above")
         lower = lower or policy_pb2.PolicySpec(version="from-zone")

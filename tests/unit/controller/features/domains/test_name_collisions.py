@@ -49,7 +49,7 @@ from tests.unit.controller.rpc.neighbours import (
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import until
 
-#: It sorts before `OURS`, so it is what a look-up without a domain finds first.
+#: Sorts before `OURS`, so a lookup without a domain finds this one first.
 OTHER = "other"
 GATEWAY = "nodes/gw-1"
 LEAVING = "exempting a node from the enforced policy"
@@ -193,7 +193,7 @@ async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: Contro
 
 
 async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: ControllerTree) -> None:
-    """An id follows from principal and request id, and each zone can have somebody of that name."""
+    """An ID is derived from the principal and request ID, and each zone can have a user with the same name."""
     root, other, ours = tree.places.values()
     await create_node(other, OTHER, "canary")
     await create_node(ours, OURS, "own")

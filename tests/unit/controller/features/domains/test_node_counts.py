@@ -31,7 +31,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @pytest.fixture
 def history(controller: Controller) -> PointHistory[NodeCounts]:
-    """What the recorder keeps."""
+    """The recorder's history."""
     directory = controller.replica.config.controller.data_dir / "node-counts"
     return PointHistory(directory, NodeCounts, HOURS_PER_DAY)
 

@@ -85,7 +85,7 @@ async def attention(controller: Controller) -> dict[str, str]:
 
 
 async def shows(controller: Controller, *kinds: str) -> dict[str, str]:
-    """Lets time pass until a controller shows items of these kinds, and no others. Returns their causes."""
+    """Advances time until a controller shows items of exactly these kinds. Returns their causes."""
     for _ in range(60):
         if (items := await attention(controller)).keys() == set(kinds):
             return items

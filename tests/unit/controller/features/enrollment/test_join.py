@@ -300,7 +300,7 @@ async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_b
     )
     with pytest.raises(JoinRejected, match="CERTIFICATE_REVOKED"):
         await recover([zone.address], old, new_tls_key())
-    # What was issued in the very second of the revocation is revoked, too.
+    # A revocation also covers certificates that were issued in the same second.
     await Clock.running().advance(seconds=1.1)
     token = await zone.token(node="edge-7")
     assert (await zone.enroll(token, "edge-7", new_tls_key())).HasField("issued")
@@ -308,7 +308,7 @@ async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_b
 
 async def test_certificate_stays_revoked_after_it_expires(zone: EnrollmentHarness) -> None:
     old = expired_credentials(zone, "edge-7", days=1)
-    # It is over by the time at which the certificate is shown, as one would be that was stated while it was good.
+    # The revocation has expired when the certificate is presented, like one written while the certificate was valid.
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(certificate=to_der(old.leaf), reason="stolen")
     )
@@ -329,14 +329,14 @@ async def test_nonce_is_single_use(zone: EnrollmentHarness) -> None:
     assert (await error_code_and_reason(zone.join.RecoverCertificate(recovery)))[1] == "RECOVERY_NONCE_UNKNOWN"
 
 
-# Whatever is sent.
+# The acceptable status codes for any input.
 
 CLEAN = {grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED}
 MUTATIONS = 300
 
 
 def mutate(rng: random.Random, data: bytes) -> bytes:
-    """Bytes flipped, cut off, repeated or put in."""
+    """Flips, truncates, repeats or inserts bytes."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         at = rng.randrange(len(changed) or 1)

@@ -65,7 +65,7 @@ def read(directory: Path) -> Credentials:
 async def request_renewal(
     zone: EnrollmentHarness, by: Credentials | None, of: Credentials, signer: Any = None
 ) -> renewal_pb2.RenewCertificateResponse:
-    """One bare call, by the bearer of one certificate for another."""
+    """Sends one renewal request for a certificate, authenticated with a possibly different one."""
     tls = zone.federation.client_tls(DOMAIN)
     assert tls is not None
     shown = ClientTls.from_credentials(by, tls.server_name) if by is not None else tls
@@ -195,7 +195,7 @@ async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
 async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
     zone: EnrollmentHarness, tmp_path: Path
 ) -> None:
-    """Else whoever holds the authority of a domain below could name nodes of all the others."""
+    """Otherwise, the holder of a child domain's CA could impersonate nodes of every other domain."""
     now = utc_now()
     above = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
     below = create_child_ca(above, "region-a", now)

@@ -200,7 +200,7 @@ class Machine:
         await self.site.stub.ApproveEnrollment(enrollment_pb2.ApproveEnrollmentRequest(name=self.enrollment))
 
     async def link(self, secrets_key: bytes = b"") -> str:
-        """Returns why it is refused. Empty: it is welcome."""
+        """Connects, and returns the rejection reason, or an empty string on success."""
         relay, self.stream = self.site.relay, next(self.site.streams)
         hello = nodelink_pb2.AgentHello(node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run)
         await relay.request(self.stream, hello=hello)

@@ -54,7 +54,7 @@ def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
 
 
 async def answer(controller: Controller, number: int, state: str, **output: str) -> None:
-    """Has the node answer its command of this number, once the controller has recorded that it is to be delivered."""
+    """Answers the node's command with this number, once the controller has recorded its pending delivery."""
     await until(lambda: len(commands(controller)) == number)
     command_id = commands(controller)[-1].command_id
     key = Key(ROOT, f"commands/{command_id}/n1", DELIVERY)

@@ -58,7 +58,7 @@ async def rule(controller: Controller, **rules: Any) -> None:
 
 
 def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_OK) -> None:
-    """Puts a node in service that reports a health."""
+    """Activates a node that reports the given health."""
     draft_connected_node(proposal, node)
     for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
         draft_transition(proposal, node, transition)

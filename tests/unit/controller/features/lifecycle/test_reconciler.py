@@ -66,7 +66,7 @@ def went(controller: Controller, node: str = "n1") -> list[LifecycleStage]:
 
 
 async def wait_for_reconciler(controller: Controller) -> None:
-    """Waits until the reconciler has looked at all that was written before: a newcomer written now is active."""
+    """Waits until the reconciler has processed all earlier writes, by waiting for a new node to become active."""
     node = f"witness-{controller.replica.state.next_offset}"
     await submit(controller, lambda p: draft_connected_node(p, node))
     await until(lambda: lifecycle_stage(controller, node) is LifecycleStage.ACTIVE)

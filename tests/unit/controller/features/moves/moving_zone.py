@@ -75,7 +75,7 @@ async def wait_until_stopped_for_switch(zone: Controller) -> None:
 
 
 async def start_successor(tree: ControllerTree, former: str = "zone") -> Controller:
-    """Does what the process of a controller does when its replica has ended with `DomainMoved`."""
+    """Starts the successor, as a controller process does after its replica has stopped with `DomainMoved`."""
     config = complete_switch(tree[former].config)
     successor = tree.places[config.controller.domain] = TreeController(config, tree[former].signer)
     await successor.start()

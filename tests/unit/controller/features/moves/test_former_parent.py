@@ -59,7 +59,7 @@ def is_copied(root: Controller, version: str) -> list[bool]:
 
 
 async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: bool = True) -> str:
-    """Lets time pass until there are items of a kind, or none. Returns their causes."""
+    """Advances time until items of a kind appear or disappear. Returns their causes."""
     for _ in range(60):
         items = (await call_rpc(root, "ListAttentionItems")).items
         if bool(found := [item.cause for item in items if item.kind == kind]) == shown:

@@ -217,7 +217,7 @@ async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cance
     assert "wait for that move to finish, or cancel it" in await rpc_error_text(root, "StartMove", **other)
     await call_rpc(root, "CancelMove", domain="zone")
 
-    # The zone holds a certificate for the path of the successor. So nobody else gets that id.
+    # The zone holds a certificate for the successor's path, so that ID stays reserved.
     region = tree["b"]
     await until(lambda: get_known_moves(region.state)[0].phase == move_pb2.MOVE_PHASE_CANCELLED, "the end")
     for controller in (root, region):

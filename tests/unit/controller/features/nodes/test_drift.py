@@ -34,7 +34,7 @@ async def create_node(root: Controller, node_id: str, domain: str = "", version:
 
 
 async def report(root: Controller, node_id: str, domain: str = "global", **actual: Any) -> None:
-    """What the node link writes when a node reports."""
+    """Writes a node's report, as the node link would."""
     config = actual.pop("config", None)
     body = node_pb2.ActualState(**actual)
     if config is not None:

@@ -63,7 +63,7 @@ async def active(root: Controller) -> Controller:
 
 
 async def list_all_events(root: Controller, *kinds: str, **query: Any) -> node_pb2.ListEventsResponse:
-    """All pages as one."""
+    """Returns all pages merged into one response."""
     request = node_pb2.ListEventsRequest(kinds=[f"EVENT_KIND_{kind}" for kind in kinds], **query)
     whole = node_pb2.ListEventsResponse()
     while True:

@@ -31,7 +31,7 @@ ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
 
 async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
-    """All pages."""
+    """Returns the events from all pages."""
     request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"], **query)
     found: list[history_pb2.NodeEvent] = []
     while True:

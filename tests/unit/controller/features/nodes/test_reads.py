@@ -20,7 +20,7 @@ async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest)
 
 
 async def report(root: Controller, node: str, aspect: Aspect, body: object) -> None:
-    """What the node link writes of a node."""
+    """Writes a node's record, as the node link would."""
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", aspect, body, principal=f"node:{node}")
     )

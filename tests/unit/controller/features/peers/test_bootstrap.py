@@ -55,7 +55,7 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", ["off", "enforce"])
 async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -> None:
-    """With each leadership that nobody is held to a role; once whose certificates are believed."""
+    """Disabled RBAC is audited in each leadership term, and the trusted CAs are audited once."""
     plans = [DomainPlan("global", kind="global", level="global", log="sqlite")]
     federation = LocalFederation(tmp_path, plans, setup=Setup.OFFLINE_CA)
     federation.lay_out()

@@ -32,7 +32,7 @@ IMPORT = "souverix.v1.ControllerService/ImportBundle"
 #: Commits of the exporter, each as large as a proposal of the importer.
 COMMITS, POLICIES_A_COMMIT = 3 * MAX_PROPOSALS_IN_FLIGHT, 100
 
-#: When the exporter's clock says that the bundle was made: later than any clock of this test.
+#: The bundle's creation time by the exporter's clock, which is ahead of all other clocks in this test.
 MADE_MS = 1_900_000_000_000
 
 #: A bundle of another exporter: it knows nothing better of the time.

@@ -55,7 +55,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
     for number in range(3):
         await write_policy(zone, f"late-{number}", later_ms=100)
     await top.receive_from(zone)
-    # Each run is a commit here, and what is untold may be told between any two.
+    # Each batch is one commit here, and the suppressed count may be flushed between any two.
     await until(lambda: sum(r.suppressed_count for r in top.audited("superseded.write")) == 3, "all")
     await zone.receive_from(top)
     records = zone.audited("superseded.write")

@@ -102,7 +102,7 @@ async def test_only_the_parents_master_of_record_can_seal(tree: Tree) -> None:
 
 
 async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> None:
-    """Whatever user it names: its word counts in its own subtree."""
+    """A zone is trusted only within its own subtree, regardless of the user that it names."""
     forged = Caller("user:admin", f"controller:{ZONE_CONTROL}", 5.0, (ZONE_CONTROL,))
     method = "/souverix.v1.SigningKeyService"
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
@@ -128,11 +128,11 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
         await tree.region.api.grant_signing_key(request, as_caller())
 
 
-# What is held.
+# Unapplied batches.
 
 
 def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
-    """The first event of the zone's state lane, under a key of choice."""
+    """Returns the first event of the zone's state lane, signed with the given key."""
     stream = StreamId(ZONE, Origin(ZONE_CONTROL, "1"), Lane.STATE)
     event = event_pb2.Event(
         stamp=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")

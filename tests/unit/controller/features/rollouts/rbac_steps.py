@@ -1,4 +1,4 @@
-"""A controller with roles and rollouts: a region with a zone, a second region, and people with roles in each."""
+"""A controller with RBAC and rollouts: a region with a zone, a second region, and users with roles in each."""
 
 from __future__ import annotations
 

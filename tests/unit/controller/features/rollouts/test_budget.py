@@ -28,7 +28,7 @@ class SimulatedController:
         self.incarnation = 1
         self.ledger = Ledger(budget)
         self.used = 0
-        #: The last that was heard of each holder below.
+        #: The last reported demand of each downstream holder.
         self.needed: dict[str, int] = {}
         self.missing = 0
 
@@ -38,7 +38,7 @@ class SimulatedController:
 
 
 def continue_empty(site: SimulatedController) -> None:
-    """What a controller does after its log was restored from an earlier copy."""
+    """Continues as a controller does after its log has been restored from a backup."""
     site.incarnation += 1
     site.ledger = Ledger()
 
@@ -86,7 +86,7 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
 
 
 def told_by(site: SimulatedController) -> list[Callable[[], None]]:
-    """What the neighbours read of a controller's present ledger, whenever it arrives."""
+    """Returns callbacks that deliver a controller's current ledger to its neighbours at any later time."""
     ledger, holder, missing = site.ledger, site.holder, site.missing
 
     def to_below(below: SimulatedController) -> None:

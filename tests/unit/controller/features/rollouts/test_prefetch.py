@@ -61,7 +61,7 @@ class Surroundings:
         self.fetched.append(digest)
 
     async def told(self) -> set[str]:
-        """Returns the nodes that are told of content after one more pass."""
+        """Runs another pass, and returns the nodes that are asked to prefetch content."""
         await self.ahead.fetch_due()
         await self.ahead.run_pass()
         return {node for node, link in self.links.items() if link.upcoming}

@@ -1,4 +1,4 @@
-"""Three controllers with mutual TLS in this process, which look at their files and keys without delay."""
+"""Three in-process controllers with mTLS, which reload their files and keys without delay."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class RotationTree:
         del self.hosts[domain]
 
     def credentials(self, domain: str) -> Credentials:
-        """Those that a controller presents now."""
+        """Returns the credentials that a controller currently presents."""
         reloaded = self.hosts[domain].replica.credentials
         assert reloaded is not None
         return reloaded.current
@@ -111,7 +111,7 @@ class RotationTree:
 
 @contextlib.asynccontextmanager
 async def run_rotation_tree(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RotationTree]:
-    """Runs all three. The root's file of its authority is also its list of trusted ones, as in the Ansible role."""
+    """Runs all three controllers. The root's CA file is also its trust list, as in the Ansible role."""
     for interval in INTERVALS:
         monkeypatch.setattr(interval, 0.25)
     domains = [plan.domain for plan in PLANS]
@@ -134,7 +134,7 @@ async def run_rotation_tree(directory: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def expect_api_error(call: Callable[..., object], *arguments: Any, **fields: Any) -> ApiError:
-    """Makes a blocking call that must be refused."""
+    """Runs a blocking call that must fail, and returns its error."""
     with pytest.raises(ApiError) as exc_info:
         await asyncio.to_thread(call, *arguments, **fields)
     return exc_info.value

@@ -101,7 +101,7 @@ def trusted_signer(
 
 
 class FactoryCa:
-    """A certificate authority of a factory."""
+    """A manufacturer's CA."""
 
     def __init__(
         self,

@@ -322,7 +322,7 @@ def test_certificates_are_trusted_only_while_valid() -> None:
 
 
 def test_corrupt_certificate_invalidates_only_its_own_evidence(builder: CryptoSigner) -> None:
-    """Its names are read when they are asked for, long after it was taken for a certificate."""
+    """A certificate's names are parsed lazily, long after the certificate was loaded."""
     _, line, entry = factory()
     key = ec.generate_private_key(ec.SECP256R1())
     signature = signed_by_factory(line, key)

@@ -70,7 +70,7 @@ def about(*digests: dict[str, str]) -> bytes:
     return json.dumps(provenance).encode()
 
 
-# What it is about.
+# Statement subjects.
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_sbom_reference_fails_verification_only_if_it_points_to_another_sbom(
     assert (found.state, reasons(found)[-1]) == (state, reason)
 
 
-# How it is wrapped, and signed.
+# Envelopes and signatures.
 
 
 def test_envelope_is_extracted_from_a_sigstore_bundle(builder: CryptoSigner) -> None:
@@ -144,7 +144,7 @@ def test_certificates_are_extracted_from_a_sigstore_bundle(builder: CryptoSigner
     ("weights", "state", "reason"), [(DIGEST, VERIFIED, "VALID"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")]
 )
 def test_model_signature_covers_each_model_file(builder: CryptoSigner, weights: str, state: int, reason: str) -> None:
-    """The payload may be one of them, or all of them packed, of which it says nothing."""
+    """The payload may be a single file, or an archive of all files, which the signature does not cover."""
     files = [
         {"name": "config.json", "algorithm": "sha256", "digest": OTHER},
         {"name": "weights.bin", "algorithm": "sha256", "digest": weights},
@@ -160,7 +160,7 @@ def test_model_signature_covers_each_model_file(builder: CryptoSigner, weights: 
 
 
 def signed_message(payload: bytes) -> bytes:
-    """What DSSE has signed of a statement."""
+    """Returns the bytes that DSSE signs for a statement."""
     kind = b"application/vnd.in-toto+json"
     return b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
 
@@ -214,7 +214,7 @@ def test_payload_signature_can_use_either_rsa_padding() -> None:
             assert verify_artifact(artifact, trust_in(entry), None, NOW_MS).state == state
 
 
-# Who is believed.
+# Trusted signers.
 
 
 def test_untrusted_certificates_do_not_invalidate_a_trusted_key(builder: CryptoSigner) -> None:

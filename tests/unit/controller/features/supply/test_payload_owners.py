@@ -51,7 +51,7 @@ async def declare(controller: Controller, caller: Any, domain: str) -> Any:
 
 
 async def gets(controller: Controller, domain: str, kind: str = "node") -> bool:
-    """Tells whether a machine with a certificate of a domain gets the payload."""
+    """Returns whether a machine with a certificate from the domain can download the payload."""
     host = controller.host
     methods = PayloadMethods(controller.replica, host.payloads, host.payload_rights, host.blobs, lambda _: None)
     caller = Caller(f"{kind}:x", "", issued_by=domain)

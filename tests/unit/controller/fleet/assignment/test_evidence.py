@@ -41,7 +41,7 @@ def report(
     health: node_pb2.RuntimeHealth = OK,
     update: node_pb2.UpdateState = node_pb2.UPDATE_STATE_UNSPECIFIED,
 ) -> node_pb2.ActualState:
-    """What the node reports at a time after the step began."""
+    """Returns the node's report at a given time after the step started."""
     state = node_pb2.ActualState(
         components=[{"name": "gateway", "version": version}],
         report_time=timestamp(BEGAN_MS + after_ms),

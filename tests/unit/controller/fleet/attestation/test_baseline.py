@@ -26,7 +26,7 @@ GATEWAY, BESIDE = "/opt/gateway", "/etc/beside"
 
 
 class Host(NamedTuple):
-    """What a node measures. Files, the agent's program and the configuration are numbers."""
+    """A node's measurements. Numbers represent files, the agent's program and the configuration."""
 
     gateway: int = 1
     beside: int = 1
@@ -63,7 +63,7 @@ def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
 
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
-    """What a node reports with a version, to which it was updated from the one before."""
+    """Returns the report of a node that was updated to a version from the previous one."""
     state = node_pb2.ActualState()
     state.components.add(name="gateway", version=f"{version}.0", config_hash=register_value(config)).updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"

@@ -115,7 +115,7 @@ def test_failure_is_recorded_again_only_if_its_findings_change() -> None:
     other = record(failed, came(3), NOW_MS + 3)
     assert not other.renewal
     assert other.transition_time == failed.transition_time
-    # The last verification stands as it was.
+    # The last verification time is unchanged.
     assert other.last_verified_time.ToMilliseconds() == NOW_MS
 
 

@@ -36,7 +36,7 @@ TOKEN = 11
 
 
 class TickingDeliverer(Deliverer):
-    """Gives nodes their turns after each input, as the dispatcher does."""
+    """Ticks the deliverer after each input, as the dispatcher does."""
 
     def step(self, event: DelivererInput, now_ms: int) -> list[Effect]:
         return super().step(event, now_ms) + self.tick(now_ms)

@@ -26,7 +26,7 @@ NOW_MS = 1_700_000_000_000
 S, T = DeliveryState, DeliveryTrigger
 WAITING = (S.PENDING, S.DISPATCHED)
 
-#: What the contract says follows what, written down anew: None where nothing may change.
+#: An independent copy of the contract's transition table. None means that the state must not change.
 EXPECTED: dict[tuple[DeliveryState, DeliveryTrigger], DeliveryState | None] = {
     (S.PENDING, T.DISPATCH): S.DISPATCHED,
     (S.PENDING, T.EXPIRY): S.EXPIRED,

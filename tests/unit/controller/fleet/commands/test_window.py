@@ -143,7 +143,7 @@ Happening = tuple[str, tuple[str, ...], int | None]
 
 
 def run_history(happenings: list[Happening], places: int) -> Zone:
-    """Plays the happenings, each followed by some time. Then all nodes connect, and answer what they have got."""
+    """Runs the steps, advancing time after each. Then all nodes connect and answer their commands."""
     with patch.object(window, "MAX_SLOTS", places), patch.object(deliverer, "MAX_WORK_PER_TICK", places):
         zone = Zone(6)
         for kind, nodes, duration_ms in happenings:

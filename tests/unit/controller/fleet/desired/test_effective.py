@@ -159,7 +159,7 @@ def test_priority_and_name_also_order_enforced_policies(tree: MemoryController) 
 
 
 def agent(version: str = "", **configuration: str) -> dict[str, node_pb2.ComponentSpec]:
-    """What is declared for a component that is called "agent"."""
+    """Returns the declaration of a component named "agent"."""
     spec = node_pb2.ComponentSpec(target_version=version)
     if configuration:
         spec.configuration.update(configuration)

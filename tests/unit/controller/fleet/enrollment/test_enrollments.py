@@ -32,7 +32,7 @@ SECRET = bytes(range(32))
 
 
 class Zone:
-    """A controller in memory, and a clock that stands until it is moved."""
+    """An in-memory controller with a manual clock."""
 
     def __init__(self) -> None:
         self.controller: MemoryController = root_controller()

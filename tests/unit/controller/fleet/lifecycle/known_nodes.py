@@ -1,4 +1,4 @@
-"""What a controller knows about a node."""
+"""Builds a controller's records of a node."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ _OUT = {T.START_DECOMMISSION: S.DECOMMISSIONING_GRACEFUL, T.START_EMERGENCY_DECO
 _BEFORE_SERVICE = {T.QUARANTINE: S.QUARANTINED, T.REPLACE_HARDWARE: S.PROVISIONING}
 _MAINTENANCE = {T.LEAVE_MAINTENANCE: S.ACTIVE, T.QUARANTINE: S.QUARANTINED, T.REPLACE_HARDWARE: S.PROVISIONING, **_OUT}
 
-#: Where transitions lead; what is not here is refused.
+#: The target stage of each transition. All other transitions are rejected.
 EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
     S.PROVISIONING: {T.ENROLL: S.ENROLLED, **_BEFORE_SERVICE, **_OUT},
     S.ENROLLED: {T.ACTIVATE: S.ACTIVE, **_BEFORE_SERVICE, **_OUT},

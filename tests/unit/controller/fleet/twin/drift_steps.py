@@ -124,7 +124,7 @@ def peer_limit(**fields: Any) -> policy_pb2.ValueLimit:
 
 
 def agent_component(version: str, **configuration: str) -> dict[str, node_pb2.ComponentSpec]:
-    """What is declared for a component that is called "agent"."""
+    """Returns the declaration of a component named "agent"."""
     spec = node_pb2.ComponentSpec(target_version=version)
     if configuration:
         spec.configuration.update(configuration)

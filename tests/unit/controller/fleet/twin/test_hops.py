@@ -20,14 +20,14 @@ MINUTE_MS = 60_000
 #: How long the controllers have written nothing when a test starts.
 IDLE_MS = 5 * MINUTE_MS
 
-#: Within how long it is told that one link beyond another is gone.
+#: The maximum delay until the loss of a link two hops away is reported.
 TOLD_AFTER_MS = int((AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S) * 1000)
 
 
 @dataclass
 class Seen:
-    """What a controller sees of its own link, by which it reaches everybody: when that had brought all there was, in
-    seconds before now. The link stands while the latest span lasts.
+    """A controller's view of its only link: the periods in which it was in sync, in seconds before now. The link is up
+    while the latest period lasts.
     """
 
     spans: list[InSyncPeriod] = field(default_factory=list)
@@ -215,7 +215,7 @@ def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(levels: T
     now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
     view = freshness(levels.top, in_sync_between(until_s=1.0))
     assert view.as_of_ms("region-a") == now_ms - 1000
-    # That a link between others is gone is told by one of them, some seconds later.
+    # The loss of a remote link is reported by one of its ends a few seconds later.
     assert view.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
 
 
@@ -253,7 +253,7 @@ def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(levels: 
 
 
 def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(levels: ThreeLevels) -> None:
-    """Of a link two hops away that stands again its nearer end tells, and from when it had been gone."""
+    """When a link two hops away recovers, its nearer end reports the recovery and the start of the outage."""
     below = child_controller(levels.zone, "cluster-control", "cluster")
     record_first_sync(levels.zone, Hop(levels.zone.name, below.name, "cluster"))
     levels.region.receive_from(levels.zone)

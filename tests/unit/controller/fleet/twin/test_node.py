@@ -83,7 +83,7 @@ def test_report_is_current_as_of_the_last_contact(mode: Any, seen_ms: int, until
 
     node = compose(root, START_MS + 60_000)
 
-    # The uptime goes on only up to a contact that is known.
+    # The uptime is extrapolated only to the last known contact.
     assert node.actual_state.runtime.uptime.ToMilliseconds() == 100_000 + min(until_ms, 10_000)
     freshness = Freshness(root.state, "global", START_MS + 60_000)
     assert get_reported_until_ms(node, START_MS, freshness) == START_MS + until_ms

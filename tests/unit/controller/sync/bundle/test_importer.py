@@ -41,7 +41,7 @@ def payloads_in(directory: Path) -> Payloads:
 
 @dataclass
 class Gap:
-    """The root's controller, the roots it knows, and a zone that is told of it by file."""
+    """A root controller, its root keys, and a zone that it reaches only through bundles."""
 
     directory: Path
     federation: UnlinkedFederation
@@ -51,7 +51,7 @@ class Gap:
     chain: Chain
 
     async def start_zone(self, root: Ed25519Signer, chain: Chain = ()) -> None:
-        """Starts the zone with a root of its own, and what leads from there to the genesis."""
+        """Starts the zone with its own root key, and the chain from that key to the genesis."""
         path = ""
         if chain:
             path = str(self.directory / "root-chain.bin")
@@ -84,7 +84,7 @@ class Gap:
         return path
 
     async def imported(self, path: Path, *, check_only: bool = False) -> int:
-        """What becomes of a bundle at the zone. Raises as `Importer.run`."""
+        """Imports a bundle at the zone, and returns the result. Raises like `Importer.run`."""
         ledger, blobs = BundleLedger(self.directory / "ledger"), BlobStore(self.directory / "in")
         now_ms = int(time.time() * 1000)
         payloads = payloads_in(self.directory / "payloads-in")
@@ -93,7 +93,7 @@ class Gap:
         return (await importer.run(path)).outcome
 
     async def refused(self, chain: Chain | None = None) -> str:
-        """The reason for which a bundle is refused; nothing of it may be there afterwards."""
+        """Returns a bundle's rejection reason, and checks that nothing was imported."""
         before = self.zone.state.next_offset
         with pytest.raises(ServiceError) as error:
             await self.imported(await self.carried(chain))

@@ -52,7 +52,7 @@ async def test_source_package_advisory_rejects_both_trivy_formats(root: Controll
 
 
 async def test_almalinux_severity_is_read_from_the_summary(root: Controller) -> None:
-    """ALSA-2023:6266 is abridged from github.com/AlmaLinux/osv-database at 42c381a. The other notice is invented."""
+    """ALSA-2023:6266 is abridged from github.com/AlmaLinux/osv-database at 42c381a. The other notice is synthetic."""
     entry = osv_affected("AlmaLinux:9", "squid", "introduced=0 fixed=7:5.5-5.el9_2.1")
     await import_advisories(
         root,

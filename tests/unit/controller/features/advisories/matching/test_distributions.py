@@ -167,7 +167,7 @@ async def test_only_kernels_in_a_scanner_sbom_match_kernel_advisories(
         ("debian 11", "6.1.69-1~bpo11+1", "", ["6.1.76-1"]),
         ("debian 11", "6.1.76-1~bpo11+1", "", []),
         ("debian 12", "6.12.122-1~deb12u1", "-6.12", []),
-        # The remaining versions are invented.
+        # The remaining versions are synthetic.
         ("debian 11", "6.1.69-1~deb11u1", "-6.1", ["6.1.76-1"]),
         ("debian 12", "5.10.205-2+deb11u1", "", ["5.10.209-2"]),
     ],
@@ -268,7 +268,7 @@ async def test_fips_kernel_is_matched_against_ubuntus_own_archive(
 async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
     root: Controller, source: str, version: str
 ) -> None:
-    # The records are invented.
+    # The records are synthetic.
     ranges = "introduced=0 fixed=5.15.0-900.910"
     entries = (
         osv_affected("Ubuntu:22.04:LTS", "linux", ranges),
@@ -289,7 +289,7 @@ async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
 
 @pytest.mark.parametrize(("build", "expected"), [("2.2", AFFECTED), ("2.10.6", AFFECTED), ("2.10.7", UNAFFECTED)])
 async def test_fips_build_is_judged_by_its_own_stream(root: Controller, build: str, expected: str) -> None:
-    # UBUNTU-CVE-2025-26465 at commit 120d1c6. The notice is invented, and repeats the main stream's entry.
+    # UBUNTU-CVE-2025-26465 at commit 120d1c6. The notice is synthetic, and repeats the main stream's entry.
     cve, prefix, fips = "CVE-2025-26465", "1:7.2p2-4ubuntu2.fips.", "Ubuntu:Pro:FIPS:16.04:LTS"
     main = osv_affected("Ubuntu:Pro:16.04:LTS", "openssh", "introduced=0 fixed=1:7.2p2-4ubuntu2.10+esm7")
     updates = osv_affected(fips, "openssh", f"introduced=0 fixed={prefix}2.10.7", versions=[f"{prefix}2.10.6"])
@@ -332,7 +332,7 @@ async def test_vendor_kernel_in_a_scanner_sbom_is_not_ruled_out(
 
 
 async def test_listed_version_is_affected_despite_another_releases_suffix(root: Controller) -> None:
-    # Debian 12's package index has this version. The record is invented.
+    # Debian 12's package index has this version. The record is synthetic.
     version = "1:15.0.2-0+deb11u1"
     entries = (
         osv_affected("Debian:11", "designate", "introduced=0 fixed=1:11.0.0-3"),

@@ -134,7 +134,7 @@ def test_incremental_results_equal_a_full_evaluation(world: World, seed: int) ->
         else:
             changed |= world.learn(random_record(rng, step))
         if rng.random() < 0.3:
-            world.matcher.update()  # A pass can read a change before it is told of it.
+            world.matcher.update()  # A pass can read a change before being notified of it.
         if rng.random() < 0.4:
             continue
         matches, changed = world.matcher.update(changed), set()

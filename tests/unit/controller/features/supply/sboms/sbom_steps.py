@@ -100,7 +100,7 @@ async def transfer_bundle(source: Controller, to: Controller) -> bytes:
 
 
 async def start_disconnected(tree: Any) -> tuple[Controller, Controller]:
-    """Starts a root, and a zone that connects only when it is told to."""
+    """Starts a root, and a zone that connects only on demand."""
     root, zone = tree.add("global"), tree.add("zone", "global", sync=MANUAL)
     await tree.start()
     await until(lambda: zone.links.parent is None, "the end of the first session")

@@ -24,7 +24,7 @@ from tools.packages.interpreter import PINS
 
 NODE = "host-1"
 
-#: What the agent of a Debian host finds there.
+#: The packages that an agent finds on a Debian host.
 DEBIAN_HOST = Packages(
     (
         DebianPackage("gcc-12-base", "amd64", "12.2.0-14", "gcc-12"),
@@ -44,7 +44,7 @@ def agents_document(packages: Packages, version: str = "") -> bytes:
 
 
 def scanner_sbom(*purls: str, **more: Any) -> bytes:
-    """An SBOM of some scanner that says nothing of what it covers."""
+    """Returns a scanner's SBOM that does not declare its coverage."""
     components = [
         {"type": "library", "bom-ref": str(number), "name": "x", "purl": purl} for number, purl in enumerate(purls)
     ]
@@ -69,7 +69,7 @@ async def find_affected_nodes(root: Controller, purl: str, range_: str = "") -> 
 
 
 async def exposure(root: Controller, purl: str, range_: str = "") -> str:
-    """What is told of the node, by a word."""
+    """Returns the name of the node's exposure."""
     reply = await find_affected_nodes(root, purl, range_)
     if not reply.nodes:
         assert reply.counts.not_affected == 1
@@ -281,5 +281,5 @@ async def test_plain_name_matches_all_package_types_with_their_own_version_order
     assert await found("@example/logger", "^1.2") == ["pkg:npm"]
     # Debian has no such notation.
     assert await exposure(root, "liblogger1", "^1.2") == "UNKNOWN_VERSION"
-    # It may be of a kind that nobody has looked for.
+    # The package may be of a type that was not scanned.
     assert await exposure(root, "other") == "UNKNOWN_NOT_COVERED"

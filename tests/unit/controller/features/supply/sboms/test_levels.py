@@ -137,7 +137,7 @@ async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -
         await until(lambda: ours.replica.state.authority.get_path("ours"), "the zone")
         await declare_release(root, "theirs", "9", sbom=(foreign := await upload_sbom(root, VULNERABLE, "theirs")))
         await declare_release(ours, "ours", "1", sbom=foreign)
-        # An SBOM of its own, which is said to consist of the foreign chunks.
+        # The domain's own SBOM, which claims to consist of the foreign chunks.
         own = await upload_sbom(root, FIXED, "ours")
         own.chunks.extend(foreign.chunks)
         await declare_release(ours, "ours", "2", sbom=own)
