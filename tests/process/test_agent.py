@@ -59,7 +59,7 @@ class Fleet:
 
     federation: LocalFederation
     link: LinkProxy
-    top: Clients
+    root: Clients
 
     def start_agent(self, node: str = NODE) -> None:
         """Starts the agent, with the state directory it had."""
@@ -83,7 +83,7 @@ class Fleet:
     def events(self) -> list[observation_pb2.LocalEvent]:
         """Returns the node's local events at the root, oldest first."""
         request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
-        found = self.top.stub.ListEvents(request, timeout=DEADLINE_S).events
+        found = self.root.stub.ListEvents(request, timeout=DEADLINE_S).events
         return [ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
 
     def signal_agent(self, number: signal.Signals, node: str = NODE) -> None:
@@ -102,7 +102,7 @@ class Fleet:
         """The twin at the top."""
         request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
         try:
-            found: node_pb2.Node = self.top.stub.GetNode(request, timeout=DEADLINE_S).node
+            found: node_pb2.Node = self.root.stub.GetNode(request, timeout=DEADLINE_S).node
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 return None
@@ -114,12 +114,12 @@ class Fleet:
         fields.setdefault("action", command_pb2.Action(ping=command_pb2.Ping(payload="hello")))
         request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node]), **fields)
         request.ttl.FromMilliseconds(int(ttl_s * 1000))
-        issued = self.top.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
+        issued = self.root.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         return str(issued.command.name)
 
     def delivery(self, command: str) -> command_pb2.Delivery:
         """Returns a command's delivery, as seen at the root."""
-        return self.top.deliveries(command)[0]
+        return self.root.deliveries(command)[0]
 
     def wait_for(self, command: str, state: command_pb2.DeliveryState) -> command_pb2.Delivery:
         """Waits until a command is in a state."""
@@ -326,7 +326,7 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
     def download() -> bytes:
         request = node_pb2.DownloadBlobRequest(digest=str(answer["digest"]))
         try:
-            parts = fleet.top.stub.DownloadBlob(request, timeout=DEADLINE_S)
+            parts = fleet.root.stub.DownloadBlob(request, timeout=DEADLINE_S)
             return b"".join(part.data for part in parts)
         except grpc.RpcError:  # Not replicated yet.
             return b""
@@ -371,12 +371,12 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
 
 def test_commands_to_an_offline_node_expire_or_are_cancelled_before_delivery(fleet: Fleet) -> None:
     create = node_pb2.CreateNodeRequest(domain=ZONE, node_id="absent-1")
-    fleet.top.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     wait_until(lambda: fleet.node("absent-1"), "the node at the top")
     expiring = fleet.issue("absent-1", ttl_s=0.3)
     cancelled = fleet.issue("absent-1")
     cancel = command_pb2.CancelCommandRequest(name=cancelled)
-    fleet.top.stub.CancelCommand(cancel, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CancelCommand(cancel, timeout=DEADLINE_S, metadata=PRINCIPAL)
     delivery = fleet.wait_for(expiring, State.DELIVERY_STATE_EXPIRED)
     assert (delivery.reason, delivery.attempts) == ("NOT_SENT", 0)
     delivery = fleet.wait_for(cancelled, State.DELIVERY_STATE_CANCELLED)
@@ -389,7 +389,7 @@ def test_closed_enrollment_accepts_only_known_nodes(fleet: Fleet) -> None:
     assert "enrollment is not open" in goodbye.message
     fleet.federation.start_agent(STRICT_ZONE, "host-2")
     create = node_pb2.CreateNodeRequest(domain=STRICT_ZONE, node_id="host-2")
-    fleet.top.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     wait_until(lambda: _has_inventory(fleet, "host-2"), "the known host's inventory at the top")
     fleet.federation.processes["agent/host-2"].stop()
 

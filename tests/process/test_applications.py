@@ -59,10 +59,10 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Age
     site.ctl("set", "node", "open", "--tag", "trial")
     site.ctl("set", "domain", "site", "--drift-correction", "correct")
     removal = site.roll_out("remove", "--updater", "web=removed", "--node-tag", "trial", "--priority", "1")
-    removal.reaches("COMPLETED", succeeded=1)
+    removal.wait_for_state("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (False, True)
     site.ctl("delete", "policy", removal.name)
-    removal.reaches("COMPLETED", succeeded=1)
+    removal.wait_for_state("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (True, True)
 
     site.ctl("set", "desired-state", "open", "--updater", "web=purged")
@@ -75,9 +75,11 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Age
     site.ctl("delete", "policy", "site/web")
     site.ctl("set", "desired-state", "open", "--updater", "web=")
     addition = site.roll_out("add", *ADD)
-    addition.reaches("TAIL", succeeded=1, deferred=1)
+    addition.wait_for_state("TAIL", succeeded=1, deferred=1)
     assert "is not allowed in the [applications]" in addition.do("status", "-o", "json")
     data.touch()
-    site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches("COMPLETED", succeeded=1, unchanged=1)
+    site.roll_out("add", "--updater", "web=removed", "--version", "web=").wait_for_state(
+        "COMPLETED", succeeded=1, unchanged=1
+    )
     assert (program.exists(), data.exists()) == (False, True)
     assert (directory / "calls").read_text().splitlines() == ["start web 1", "stop web 1"] * 3

@@ -81,7 +81,7 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(site: AgentSi
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
 
     ctl("set", "policy", "site/web", "--config", "web:port=82", "--soak-time", "200ms")
-    Rollout(ctl, "site/web").reaches("COMPLETED", succeeded=1)
+    Rollout(ctl, "site/web").wait_for_state("COMPLETED", succeeded=1)
     assert written.read_text() == "oslo:82\n"
     preview({"port": 82, "unused": 1}, 0)
     assert "web keeps running on 1 node: one" in ctl.run("diff", "--take-over", "-f", str(declared)).out

@@ -53,7 +53,7 @@ class MtlsFederation:
     """The running federation, and its operators."""
 
     federation: LocalFederation
-    top: Clients
+    root: Clients
     region: Clients
     zone: Clients
 
@@ -74,7 +74,7 @@ class MtlsFederation:
         link = twin.connectivity.link
         return (link.mode, link.relay) == (LIVE, relay)
 
-    def refused(self, tls: ClientTls | None) -> grpc.RpcError:
+    def expect_rpc_error(self, tls: ClientTls | None) -> grpc.RpcError:
         """Returns the error of a call to the zone's controller."""
         with Clients(self.federation.address(ZONE), tls) as clients, pytest.raises(grpc.RpcError) as exc_info:
             clients.stub.GetStatus(STATUS, timeout=DEADLINE_S)
@@ -104,7 +104,7 @@ def test_controllers_agents_and_relays_connect(mtls: MtlsFederation) -> None:
     wait_until(lambda: mtls.is_live(NODE), "a node live")
     wait_until(lambda: mtls.is_live("n2", RELAY), "a node live by the relay")
     mtls.zone.create_policy(ZONE, "first", "1")
-    mtls.top.wait_for_policy(ZONE, "first", "1")
+    mtls.root.wait_for_policy(ZONE, "first", "1")
 
 
 def test_simulated_nodes_use_a_relay_certificate(mtls: MtlsFederation) -> None:
@@ -126,7 +126,7 @@ def test_writer_identity_comes_from_the_certificate_and_not_metadata(mtls: MtlsF
 
 def test_user_without_a_role_is_denied_and_audited(mtls: MtlsFederation) -> None:
     stranger = mtls.federation.client_tls(ZONE, "stranger")
-    rejection = mtls.refused(stranger)
+    rejection = mtls.expect_rpc_error(stranger)
     assert rejection.code() is grpc.StatusCode.PERMISSION_DENIED
     assert "user:stranger has no role" in str(rejection.details())
 
@@ -159,17 +159,17 @@ def test_cli_authenticates_with_its_certificate(mtls: MtlsFederation) -> None:
 def test_client_without_a_valid_certificate_is_rejected(mtls: MtlsFederation, tmp_path: Path) -> None:
     certificates = mtls.federation.certificates
     good = certificates.client_tls(ZONE)
-    assert mtls.refused(None).code() is grpc.StatusCode.UNAVAILABLE
+    assert mtls.expect_rpc_error(None).code() is grpc.StatusCode.UNAVAILABLE
     unproved = ClientTls(good.roots_pem, good.server_name)
-    assert mtls.refused(unproved).code() is grpc.StatusCode.UNAVAILABLE
+    assert mtls.expect_rpc_error(unproved).code() is grpc.StatusCode.UNAVAILABLE
     stranger = create_child_ca(new_root(new_tls_key(), TRUST_DOMAIN, ROOT, datetime.now(UTC)), ZONE, datetime.now(UTC))
     alien = issue_client_tls(tmp_path / "alien", stranger)
     shown = ClientTls(good.roots_pem, good.server_name, alien.key_pem, alien.chain_pem)
-    assert mtls.refused(shown).code() is grpc.StatusCode.UNAVAILABLE
+    assert mtls.expect_rpc_error(shown).code() is grpc.StatusCode.UNAVAILABLE
     now, minute = datetime.now(UTC), timedelta(minutes=1)
     for name, begins in (("past", now - 2 * minute), ("future", now + 60 * minute)):
         certificates.issue(ZONE, Kind.USER, name, at=begins, lifetime=minute)
-        rejection = mtls.refused(certificates.client_tls(ZONE, name))
+        rejection = mtls.expect_rpc_error(certificates.client_tls(ZONE, name))
         assert rejection.code() is grpc.StatusCode.UNAVAILABLE, name
 
 
@@ -190,7 +190,7 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(mtls: MtlsFederation, tmp
     lost = read_ca(certificates.authority(SIBLING), None, now)
     false = issue_client_tls(tmp_path / "false", create_child_ca(lost, ZONE, now))
     at_the_zone = ClientTls(false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem)
-    rejection = mtls.refused(at_the_zone)
+    rejection = mtls.expect_rpc_error(at_the_zone)
     assert rejection.code() is grpc.StatusCode.UNAUTHENTICATED
     assert error_reason(rejection) == "CERTIFICATE_ISSUER_UNKNOWN"
     entries = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=100)
@@ -311,6 +311,6 @@ def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(mtls: MtlsF
         done.set()
         writer.join()
     assert not failures
-    mtls.top.wait_for_policy(ZONE, written[-1], "1")
-    assert all(mtls.top.policy(ZONE, name) is not None for name in written)
+    mtls.root.wait_for_policy(ZONE, written[-1], "1")
+    assert all(mtls.root.policy(ZONE, name) is not None for name in written)
     wait_until(lambda: mtls.is_live(NODE), "the agent live with its new certificate")

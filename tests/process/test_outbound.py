@@ -41,7 +41,7 @@ class OutboundHarness:
             )
             clients.stub.TransitionNode(transit, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
-    def told(self) -> list[str]:
+    def alerted_resources(self) -> list[str]:
         """Returns the resource of each alert that announced a new attention item.
 
         A leader that is killed before it has stored the answer leaves the message to the next one, with the same id.
@@ -77,16 +77,16 @@ def harness(tmp_path: Path, etcd_binary: Path) -> Iterator[OutboundHarness]:
 
 def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(harness: OutboundHarness) -> None:
     harness.quarantine("n1")
-    wait_until(lambda: harness.told() == ["nodes/n1"], "the first item")
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1"], "the first item")
     wait_until(lambda: "nodes/n1" in harness.audited(), "the first audit entries")
-    harness.siem.go_away()
+    harness.siem.go_offline()
     harness.quarantine("n2")
-    wait_until(lambda: harness.told() == ["nodes/n1", "nodes/n2"], "the second item")
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1", "nodes/n2"], "the second item")
     leader = harness.federation.wait_for_leader(DOMAIN)
     harness.federation.processes[f"{DOMAIN}/r{leader}"].kill()
     harness.quarantine("n3")
-    harness.siem.come_back()
-    wait_until(lambda: harness.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
+    harness.siem.come_online()
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
     wait_until(lambda: {"nodes/n2", "nodes/n3"} <= harness.audited(), "entries of the outage")
 
 

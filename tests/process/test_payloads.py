@@ -45,7 +45,7 @@ class Tree:
 
     federation: LocalFederation
     link: LinkProxy
-    top: Clients
+    root: Clients
     zone: Clients
 
     def upload(self, content: bytes = b"") -> str:
@@ -58,7 +58,7 @@ class Tree:
             for at in range(0, len(content), CHUNK_BYTES):
                 yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
-        reply = self.top.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
+        reply = self.root.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
         assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
         return digest
 
@@ -137,7 +137,7 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
             kind="ARTIFACT_KIND_FILES", component="app", version=str(version), digest=digest
         )
         request = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"app-{version}", spec=spec)
-        tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S)
+        tree.root.stub.CreateArtifact(request, timeout=DEADLINE_S)
     listing = artifact_pb2.ListArtifactsRequest(domain=ROOT)
     operator = tree.federation.certificates.client_tls(ZONE, of=ROOT)
     with Clients(tree.federation.address(ZONE), operator) as zone:

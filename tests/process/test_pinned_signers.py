@@ -30,7 +30,7 @@ OWNERS = (ALICE.pinned(signs_pins=True), BOB.pinned(signs_pins=True))
 class PinnedSignerSite:
     federation: LocalFederation
     directory: Path
-    top: Ctl
+    root: Ctl
     zone: Ctl
     more_files: dict[str, str] = field(default_factory=dict)
 
@@ -46,11 +46,11 @@ class PinnedSignerSite:
     def publish(self, version: str, *evidence: str) -> None:
         name = ("--component", "app", "--component-version", version, "--kind", "files")
         content = ("--payload", self.pack(version)[0])
-        self.top("create", "artifact", f"{TOP}/app-{version}", *name, *content, *evidence)
+        self.root("create", "artifact", f"{TOP}/app-{version}", *name, *content, *evidence)
 
     def statement(self, version: str, counter: int, signer: Signer, *more: str) -> str:
         out = str(self.directory / f"{version}-{signer.name}-{len(more)}.json")
-        self.top(
+        self.root(
             *("create", "statement", "--component", "app", "--component-version", version),
             *("--counter", str(counter), "--payload", self.pack(version)[0], *more),
             *("--signing-key", signer.key_file(self.directory), "--out", out),
@@ -77,7 +77,7 @@ class PinnedSignerSite:
         return self.federation.config_path(ZONE).with_name("lie")
 
     def verification(self) -> Any:
-        found = self.top.run("get", "node", NODE, "-o", "json")
+        found = self.root.run("get", "node", NODE, "-o", "json")
         state = found.json["node"].get("actualState", {}) if found.code == 0 else {}
         return state.get("components", [{}])[0].get("verification", {})
 
@@ -85,9 +85,9 @@ class PinnedSignerSite:
         state = self.zone("get", "node", NODE, "-o", "json").json["node"]["actualState"]
         return [update["state"] for update in state["components"][0].get("updates", [])]
 
-    def await_refusal(self, version: str, cause: str) -> None:
+    def wait_for_rejection(self, version: str, cause: str) -> None:
         item = f"the node rejected app {version}: {cause}"
-        wait_until(lambda: item in self.top("get", "attention", "-o", "json").out, item)
+        wait_until(lambda: item in self.root("get", "attention", "-o", "json").out, item)
 
     def await_release(self, version: str, **verified: object) -> None:
         def is_done() -> bool:
@@ -120,7 +120,7 @@ def site(tmp_path: Path) -> Iterator[PinnedSignerSite]:
         federation.wait_for_leader(TOP)
         federation.wait_for_authority(ZONE)
         wait_until(lambda: site.verification().get("pinned"), "the node's pins at the top")
-        site.top("set", "domain", TOP, "--drift-correction", "correct")
+        site.root("set", "domain", TOP, "--drift-correction", "correct")
         yield site
 
 
@@ -131,8 +131,8 @@ def publish_next_pins(site: PinnedSignerSite, generation: int, text: str) -> Non
     new.write_text(text)
     for owner in (ALICE, BOB):
         key = ("--signing-key", owner.key_file(site.directory), "--out", out)
-        site.top("pki", "pins", "sign", str(new), "--previous", str(old), *key)
-    site.top("pki", "pins", "publish", out, "--domain", TOP)
+        site.root("pki", "pins", "sign", str(new), "--previous", str(old), *key)
+    site.root("pki", "pins", "publish", out, "--domain", TOP)
 
 
 def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSite) -> None:
@@ -152,9 +152,9 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSi
     site.zone("set", "desired-state", NODE, "--version", "app=3")
     site.start_agent()
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
-    output = site.top("describe", "node", NODE).out
+    output = site.root("describe", "node", NODE).out
     assert "statement by build, counter 3" in output
-    with open_user_console(site.top) as person:
+    with open_user_console(site.root) as person:
         assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
 
     (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
@@ -169,16 +169,16 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSi
     ]
     for lie, cause in lies:
         site.lie(*lie)
-        site.await_refusal(lie[0], cause)
+        site.wait_for_rejection(lie[0], cause)
         assert site.installed() == "3"
 
     # The owner permits what the node has just rejected.
     site.lie_file.unlink()
     site.zone("set", "desired-state", NODE, "--version", "app=1")
     permission = site.statement("1", 1, BUILD, "--rollback-from", "3")
-    site.top("create", "envelope", f"{TOP}/app-1", permission)
+    site.root("create", "envelope", f"{TOP}/app-1", permission)
     site.await_release("1", counter=1, highestCounter=3)
-    wait_until(lambda: "rejected" not in site.top("get", "attention").out, "the end of the item")
+    wait_until(lambda: "rejected" not in site.root("get", "attention").out, "the end of the item")
 
 
 def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: PinnedSignerSite) -> None:
@@ -258,6 +258,6 @@ def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: 
     archive, unsigned = site.pack("evil")
     site.zone("create", "payload", archive)
     site.lie("6", unsigned)
-    site.await_refusal("6", "the release is not signed")
+    site.wait_for_rejection("6", "the release is not signed")
     assert not marker.exists()
     assert [path.read_text() for path in file.parent.iterdir()] == ["name a at oslo"]

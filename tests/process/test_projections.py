@@ -29,7 +29,7 @@ def test_supply_chain_views_filter_by_domain_tag_policy_and_time(federation: Loc
     with new_site(federation, "north") as site:
         ctl, node = site.ctl, site.add_node()
         site.await_reports()
-        site.take_away(node)
+        site.take_offline(node)
         ctl("create", "domain", "south", "--parent", "global", "--kind", "edge-zone")
         ctl("create", "policy", "global/base", "--node-tag", "lab", "--version", "app=2.0")
         untagged = datetime.now(UTC).isoformat()
@@ -64,7 +64,7 @@ def test_compliance_and_debt_follow_a_policy_a_rollback_and_a_rollout(federation
         site.offer("3.0", bad="")
         site.offer("3.1", "modem")
         site.await_reports()
-        site.take_away(absent)
+        site.take_offline(absent)
         ctl("create", "policy", "west/apps", "--version", "app=2.0", "--config", "app:a=1")
         ctl("command", "apply-desired", present.id, "--wait")
         site.await_nodes("compliance = COMPLIANT compliance_score = 1 pending_updates = 0", present)

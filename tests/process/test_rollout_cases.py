@@ -44,13 +44,13 @@ def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Agen
     site.await_reports()
     set_door(site, other, "shut")
     rollout = site.roll_out("app", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
-    rollout.reaches("TAIL", succeeded=1, deferred=1)
+    rollout.wait_for_state("TAIL", succeeded=1, deferred=1)
 
     canary.file("bad").touch()
-    rollout.reaches("PAUSED", stuck=1, deferred=1)
+    rollout.wait_for_state("PAUSED", stuck=1, deferred=1)
     set_door(site, other, "open")
-    rollout.reaches("PAUSED", stuck=1, ready=1)
-    rollout.explains("UNSAFE", {canary.id: "stuck", other.id: "ready"})
+    rollout.wait_for_state("PAUSED", stuck=1, ready=1)
+    rollout.wait_for_explanation("UNSAFE", {canary.id: "stuck", other.id: "ready"})
     assert (canary.runs(), other.starts()) == ("app 2.0", [])
 
 
@@ -59,18 +59,18 @@ def test_offline_node_receives_both_component_rollouts_on_reconnect(site: AgentS
     site.offer("2.0")
     site.offer("3.1", "modem")
     site.await_reports()
-    site.take_away(absent)
+    site.take_offline(absent)
     app = site.roll_out("app", *TO_2)
-    app.reaches("TAIL", succeeded=1, deferred=1)
+    app.wait_for_state("TAIL", succeeded=1, deferred=1)
     modem = site.roll_out("modem", "--version", "modem=3.1")
     for rollout in (modem, app):
-        rollout.reaches("TAIL", succeeded=1, deferred=1)
+        rollout.wait_for_state("TAIL", succeeded=1, deferred=1)
         assert absent.id in rollout.do("status")
 
     absent.start()
     for rollout in (modem, app):
-        rollout.reaches("COMPLETED", succeeded=2)
-        rollout.explains("SAFE")
+        rollout.wait_for_state("COMPLETED", succeeded=2)
+        rollout.wait_for_explanation("SAFE")
     for node in (present, absent):
         assert (node.runs(), node.runs("modem")) == ("app 2.0", "modem 3.1")
 
@@ -82,14 +82,14 @@ def test_failed_node_is_listed_and_retried_on_request(site: AgentSite) -> None:
     site.offer("2.0")
     site.await_reports()
     rollout = site.roll_out("app", *TO_2, "--max-failures", "1")
-    rollout.reaches("COMPLETED", succeeded=1, failed=1)
-    rollout.explains("SAFE", {unlucky.id: "failed"})
+    rollout.wait_for_state("COMPLETED", succeeded=1, failed=1)
+    rollout.wait_for_explanation("SAFE", {unlucky.id: "failed"})
     assert (lucky.runs(), unlucky.runs()) == ("app 2.0", "app 1.0")
 
     (unlucky.directory / "outage").unlink()
     rollout.do("retry")
-    rollout.reaches("COMPLETED", succeeded=1, unchanged=1)
-    rollout.explains("SAFE")
+    rollout.wait_for_state("COMPLETED", succeeded=1, unchanged=1)
+    rollout.wait_for_explanation("SAFE")
     assert (lucky.starts(), unlucky.starts()) == (["app 2.0"], ["app 2.0", "app 1.0", "app 2.0"])
 
 
@@ -103,7 +103,7 @@ def test_version_without_content_produces_a_warning_and_an_explanation(site: Age
 
     rollout = site.roll_out("typo", "--version", "app=2.0.0")
     wait_until(lambda: "no archive is available" in rollout.do("status"), "the node's reason")
-    rollout.explains("WAIT", {node.id: "updating"})
+    rollout.wait_for_explanation("WAIT", {node.id: "updating"})
     assert (node.runs(), node.starts()) == ("app 1.0", [])
 
 
@@ -119,7 +119,7 @@ def test_an_aborted_revision_cannot_be_resumed(site: AgentSite) -> None:
     assert "abort" in rejection.err
 
     set_door(site, node, "open")
-    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=1)
+    site.run_job("restart", "restart app").wait_for_state("COMPLETED", succeeded=1)
     assert rollout.status()[0] == "ABORTED"
     assert node.starts() == ["app 1.0"]
 
@@ -134,11 +134,11 @@ def test_a_node_that_moves_does_not_run_a_script_again(site: AgentSite, tmp_path
     site.ctl("create", "domain", shop, "--parent", site.domain)
     site.await_reports()
     first = site.run_job("first", "run-script first")
-    first.reaches("COMPLETED", succeeded=1)
+    first.wait_for_state("COMPLETED", succeeded=1)
 
     site.ctl("set", "placement", node.id, "--domain", shop)
-    site.run_job("second", "run-script second").reaches("COMPLETED", succeeded=1)
-    first.reaches("COMPLETED", succeeded=1)
+    site.run_job("second", "run-script second").wait_for_state("COMPLETED", succeeded=1)
+    first.wait_for_state("COMPLETED", succeeded=1)
     assert runs.read_text().split() == ["first", "second"]
 
 
@@ -149,7 +149,7 @@ def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: A
     node = site.add_node()
     site.await_reports()
     (tmp_path / "password").write_text("open sesame")
-    site.roll_out("app", "--config", "app:level=notice").reaches("COMPLETED", succeeded=1)
+    site.roll_out("app", "--config", "app:level=notice").wait_for_state("COMPLETED", succeeded=1)
     values = ("--config", "app:town=lisbon")
     site.ctl("set", "desired-state", node.id, *values, f"--secret=password={tmp_path}/password")
     assert apply_desired(site, node) == 0
@@ -158,11 +158,11 @@ def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(site: A
     declared = site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"]
 
     rollout = site.roll_out("app", "--config", "app:level=warning")
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
     assert node.configuration() == own | {"level": "warning"}
     assert site.ctl("get", "node", node.id, "-o", "json").json["node"]["desiredState"] == declared
 
-    rollout.undo().reaches("COMPLETED", succeeded=1)
+    rollout.undo().wait_for_state("COMPLETED", succeeded=1)
     assert node.configuration() == own
 
 
@@ -170,12 +170,12 @@ def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(sit
     node = site.add_node()
     site.await_reports()
     base = site.roll_out("app", "--version", "app=1.0", "--config", "app:password=sesame")
-    base.reaches("COMPLETED", succeeded=1)
+    base.wait_for_state("COMPLETED", succeeded=1)
     tuning = site.roll_out("tuning", "--config", "app:expires=300")
-    tuning.reaches("COMPLETED", succeeded=1)
+    tuning.wait_for_state("COMPLETED", succeeded=1)
 
     site.ctl("delete", "policy", base.name)
-    base.reaches("COMPLETED")
+    base.wait_for_state("COMPLETED")
     apply_desired(site, node)
     assert node.configuration() == {"password": "sesame", "expires": 300}
     assert len(node.starts()) == 2
@@ -189,9 +189,9 @@ def test_undo_does_not_roll_back_an_irreversible_release(site: AgentSite) -> Non
     site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
     rollout = site.roll_out("app", *TO_2)
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
 
-    rollout.undo().reaches("COMPLETED", blocked=1)
+    rollout.undo().wait_for_state("COMPLETED", blocked=1)
     assert "it migrates the database" in rollout.do("status")
     apply_desired(site, node)
     assert node.starts() == ["app 2.0"]
@@ -216,7 +216,7 @@ def test_rename_does_not_roll_back_an_irreversible_release(site: AgentSite, tmp_
     site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
     apply("a", "2.0")
-    Rollout(site.ctl, f"{site.domain}/a").reaches("COMPLETED", succeeded=1)
+    Rollout(site.ctl, f"{site.domain}/a").wait_for_state("COMPLETED", succeeded=1)
 
     assert "warning" not in rename("a", "b", "2.0")
     # This file comes from a branch that predates the upgrade.
@@ -229,21 +229,21 @@ def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: AgentSite)
     present, absent = site.add_node(), site.add_node()
     site.offer("2.0")
     site.adopt()
-    site.take_away(absent)
+    site.take_offline(absent)
     rollout = site.roll_out("app", *TO_2)
-    rollout.reaches("TAIL", succeeded=1, deferred=1)
+    rollout.wait_for_state("TAIL", succeeded=1, deferred=1)
     assert present.runs() == "app 2.0"
     undo = rollout.undo()
-    undo.reaches("COMPLETED", succeeded=1, unchanged=1)
+    undo.wait_for_state("COMPLETED", succeeded=1, unchanged=1)
     assert present.runs() == "app 1.0"
 
     absent.start()
     new = site.add_node()
     site.await_reports()
     # Each node has then been at the turn of every rollout.
-    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=3)
+    site.run_job("restart", "restart app").wait_for_state("COMPLETED", succeeded=3)
     assert absent.starts() == new.starts() == ["app 1.0"]
-    undo.explains("SAFE")
+    undo.wait_for_explanation("SAFE")
 
 
 def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site: AgentSite) -> None:
@@ -252,15 +252,15 @@ def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site:
         site.offer(version)
     site.adopt()
     rollout = site.roll_out("app", *TO_2)
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
     site.ctl("set", "policy", rollout.name, "--version", "app=3.0")
-    node.comes_to("3.0")
-    rollout.reaches("COMPLETED", succeeded=1)
-    site.run_job("restart", "restart app").reaches("COMPLETED", succeeded=1)
+    node.wait_for_version("3.0")
+    rollout.wait_for_state("COMPLETED", succeeded=1)
+    site.run_job("restart", "restart app").wait_for_state("COMPLETED", succeeded=1)
 
     rollout.do("undo", "--to-revision", rollout.revisions()[-1])
-    rollout.reaches("COMPLETED", succeeded=1)
-    rollout.explains("SAFE")
+    rollout.wait_for_state("COMPLETED", succeeded=1)
+    rollout.wait_for_explanation("SAFE")
     assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
 
 
@@ -269,12 +269,12 @@ def test_soak_failure_rolls_back_to_the_preinstalled_release(site: AgentSite) ->
     site.offer("2.0")
     site.await_reports()
     rollout = site.roll_out("app", *TO_2, soak_time="10m")
-    rollout.reaches("RUNNING", soaking=1)
+    rollout.wait_for_state("RUNNING", soaking=1)
     assert node.runs() == "app 2.0"
 
     node.file("bad").touch()
-    rollout.reaches("PAUSED", failed=1)
-    rollout.explains("UNSAFE", {node.id: "failed"})
+    rollout.wait_for_state("PAUSED", failed=1)
+    rollout.wait_for_explanation("UNSAFE", {node.id: "failed"})
     assert node.starts() == ["app 2.0", "app 1.0"]
 
 
@@ -285,9 +285,9 @@ def test_components_update_in_order_and_roll_back_together(site: AgentSite) -> N
     site.await_reports()
     order = ("--component-order", "db", "--component-order", "app")
     rollout = site.roll_out("both", *TO_2, "--version", "db=2.1", *order)
-    rollout.reaches("PAUSED", failed=1)
+    rollout.wait_for_state("PAUSED", failed=1)
     assert node.starts() == ["db 2.1", "app 2.0", "app 1.0", "db 1.0"]
-    assert "app" in rollout.explains("UNSAFE", {node.id: "failed"})[node.id]
+    assert "app" in rollout.wait_for_explanation("UNSAFE", {node.id: "failed"})[node.id]
 
 
 def test_a_command_during_a_failing_update_does_not_install_the_bad_version_again(site: AgentSite) -> None:
@@ -298,9 +298,9 @@ def test_a_command_during_a_failing_update_does_not_install_the_bad_version_agai
     site.offer("2.0", bad="")
     site.await_reports()
     rollout = site.roll_out("app", *TO_2)
-    node.comes_to("2.0")
+    node.wait_for_version("2.0")
     apply_desired(site, node)
-    rollout.reaches("PAUSED", failed=1)
+    rollout.wait_for_state("PAUSED", failed=1)
     apply_desired(site, node)
     assert node.starts() == ["app 2.0", "app 1.0"]
 
@@ -310,7 +310,7 @@ def test_already_degraded_component_accepts_a_good_version(site: AgentSite) -> N
     site.offer("2.0")
     site.await_nodes("health = DEGRADED AND version = 1.0", node)
     rollout = site.roll_out("app", *TO_2)
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
     assert node.starts() == ["app 2.0"]
     site.await_nodes("health = DEGRADED AND version = 2.0", node)
 
@@ -329,7 +329,7 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: AgentSite)
         reply = site.ctl("get", "events", "--domain", site.domain, "--kind", kind, "-o", "json")
         return [event["state"] for event in reversed(reply.json["events"])]
 
-    site.roll_out("app", *TO_2).reaches("COMPLETED", succeeded=1)
+    site.roll_out("app", *TO_2).wait_for_state("COMPLETED", succeeded=1)
 
     @eventually
     def _() -> None:
@@ -338,9 +338,9 @@ def test_phase_timeline_and_last_good_state_follow_real_updates(site: AgentSite)
 
     active = ("--condition", "phase = ACTIVE")
     rollout = site.roll_out("app", "--version", "app=3.0", *active, soak_time="10m")
-    rollout.reaches("RUNNING", soaking=1)
+    rollout.wait_for_state("RUNNING", soaking=1)
     site.await_nodes("phase = UPDATING AND version = 3.0", node)
-    site.take_away(node)
+    site.take_offline(node)
     node.start()
     site.await_nodes("phase = UPDATING AND mode = LIVE AND health = OK", node)
     assert good() == (["2.0", "1.0"], False)
@@ -372,14 +372,14 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: AgentSite
     site.await_reports()
     set_door(site, other, "shut")
     rollout = site.roll_out("app", *TO_2, "--wave", f"canary: id = {canary.id}", *IF_OPEN)
-    rollout.reaches("TAIL", succeeded=1, deferred=1)
+    rollout.wait_for_state("TAIL", succeeded=1, deferred=1)
 
     site.ctl("delete", "artifact", f"{site.domain}/app-2-0", "--force")
     with pytest.raises(AssertionError, match="releases are immutable"):
         site.offer("2.0", what="untested")
     site.offer("2.0")
     set_door(site, other, "open")
-    rollout.reaches("COMPLETED", succeeded=2)
+    rollout.wait_for_state("COMPLETED", succeeded=2)
     assert canary.starts() == other.starts() == ["app 2.0"]
 
 
@@ -390,12 +390,12 @@ def test_node_receives_the_correct_component_content_and_corruption_is_repaired(
     site.ctl("set", "domain", site.domain, "--drift-correction", "correct")
     site.await_reports()
     rollout = site.roll_out("app", "--version", "2.0")
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
     assert node.runs("till") == "till 2.0"
 
     node.file("what", "till").write_text("changed by hand")
-    node.comes_to("2.0", "till")
-    rollout.reaches("COMPLETED", succeeded=1)
+    node.wait_for_version("2.0", "till")
+    rollout.wait_for_state("COMPLETED", succeeded=1)
 
 
 def test_approval_covers_only_the_nodes_selected_at_the_time(site: AgentSite) -> None:
@@ -406,14 +406,14 @@ def test_approval_covers_only_the_nodes_selected_at_the_time(site: AgentSite) ->
     rollout = site.roll_out("app", *TO_2, "--node-tag", "trial", "--needs-approval")
     at_bob = Rollout(Ctl.at(site.federation, TOP.domain, "bob"), rollout.name)
     at_bob.do("approve")
-    rollout.reaches("COMPLETED", succeeded=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1)
 
     site.ctl("set", "policy", rollout.name, "--unset", "node-tag")
     assert site.ctl.run("rollout", "approve", rollout.name).code
-    rollout.reaches("WAITING", succeeded=1)
+    rollout.wait_for_state("WAITING", succeeded=1)
     assert (first.starts(), second.starts()) == (["app 2.0"], [])
     at_bob.do("approve")
-    rollout.reaches("COMPLETED", succeeded=1, unchanged=1)
+    rollout.wait_for_state("COMPLETED", succeeded=1, unchanged=1)
     assert first.starts() == second.starts() == ["app 2.0"]
 
 
@@ -432,7 +432,7 @@ def test_unusual_archive_modes_neither_block_updates_nor_grant_privileges(site: 
                 entry.mode, entry.type = mode, tarfile.DIRTYPE if name[-1] == "/" else entry.type
                 packed.addfile(entry)
         site.publish(archive, f"{major}.0")
-        site.roll_out("app", "--version", f"app={major}.0").reaches("COMPLETED", succeeded=1)
+        site.roll_out("app", "--version", f"app={major}.0").wait_for_state("COMPLETED", succeeded=1)
     assert node.runs() == "app 4.0"
     assert [stat.S_IMODE(node.file(name).stat().st_mode) for name in modes] == [0o755] * 3 + [0o644]
     wait_until(lambda: not (node.directory / "app/releases/2.0").exists(), "2.0 is removed")

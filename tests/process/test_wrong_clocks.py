@@ -54,7 +54,7 @@ class ClockHarness:
     """The running federation, and its operators."""
 
     federation: DatedFederation
-    top: Clients
+    root: Clients
     zone: Clients
 
     def is_live(self) -> bool:
@@ -82,7 +82,7 @@ def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(ha
     """By the zone's clock, the command would have expired long ago."""
     harness.federation.set_ahead(ZONE, 3_600)
     try:
-        command = harness.top.stub.IssueCommand(
+        command = harness.root.stub.IssueCommand(
             command_pb2.IssueCommandRequest(
                 targets=command_pb2.Targets(nodes=[NODE]), action=command_pb2.Action(ping=command_pb2.Ping())
             ),
@@ -91,12 +91,12 @@ def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(ha
         request = command_pb2.GetCommandRequest(name=command.name)
 
         def done() -> command_pb2.Command | None:
-            found = harness.top.stub.GetCommand(request, timeout=DEADLINE_S).command
+            found = harness.root.stub.GetCommand(request, timeout=DEADLINE_S).command
             return found if found.done else None
 
         ended = wait_until(done, "the end of the command")
         assert ended is not None
-        [delivery] = harness.top.deliveries(command.name)
+        [delivery] = harness.root.deliveries(command.name)
         assert delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED, delivery
     finally:
         harness.federation.set_ahead(ZONE, 0)
@@ -128,5 +128,5 @@ def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(harnes
     files.read().verify(datetime.now(UTC))
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:
         newcomer.create_policy(ZONE, "after", "1")
-    harness.top.wait_for_policy(ZONE, "after", "1")
+    harness.root.wait_for_policy(ZONE, "after", "1")
     wait_until(harness.is_live, "the node live again")

@@ -59,7 +59,7 @@ class Rollout:
         del counts["succeededDomains"]
         return shown.get("state", "").removeprefix("ROLLOUT_STATE_"), dict(counts)
 
-    def reaches(self, state: str, **counts: int) -> None:
+    def wait_for_state(self, state: str, **counts: int) -> None:
         """Waits for a state with exactly these numbers of nodes."""
         try:
             wait_until(lambda: self.status() == (state, counts), f"{state} with {counts}")
@@ -67,7 +67,7 @@ class Rollout:
             error.add_note(self.do("status"))
             raise
 
-    def explains(self, advice: str, nodes: Mapping[str, str] = {}) -> dict[str, str]:
+    def wait_for_explanation(self, advice: str, nodes: Mapping[str, str] = {}) -> dict[str, str]:
         """Waits for the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
 
         def check() -> dict[str, str]:
@@ -109,7 +109,7 @@ class Node:
         except FileNotFoundError:
             return ""
 
-    def comes_to(self, version: str, component: str = "app") -> None:
+    def wait_for_version(self, version: str, component: str = "app") -> None:
         wanted = f"{component} {version}"
         wait_until(lambda: self.runs(component) == wanted, f"{wanted} on {self.id}")
 
@@ -171,7 +171,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
     def await_reports(self) -> None:
         self.await_nodes("mode = LIVE AND version = 1.0 AND health = OK", *self.nodes)
 
-    def take_away(self, node: Node) -> None:
+    def take_offline(self, node: Node) -> None:
         node.stop()
         self.await_nodes("mode != LIVE AND mode != DELAYED", node)
 
@@ -199,7 +199,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
     def adopt(self) -> None:
         """Declares the preinstalled version in the policy `app`, so that later revisions have a rollback target."""
         self.await_reports()
-        self.roll_out("app", "--version", "app=1.0").reaches("COMPLETED", unchanged=len(self.nodes))
+        self.roll_out("app", "--version", "app=1.0").wait_for_state("COMPLETED", unchanged=len(self.nodes))
 
     def run_job(self, job: str, action: str) -> Rollout:
         name = f"{self.domain}/{job}"

@@ -286,7 +286,7 @@ class Commands:
         for stream in streams_in_subtree(above.state, name, name):
             end = above.state.streams[stream].index.last_before(since_ms)
             ends[stream] = end, continue_fork_search(get_chain_hash(above.state, stream, end), above.read)
-        above.expel(name, ends)
+        above.revoke_controller(name, ends)
 
     def forge(self, at: str, name: str) -> None:
         """`forge region-a zone-a1`: an intruder sends a controller a run in the name of a child."""

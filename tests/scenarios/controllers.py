@@ -100,7 +100,7 @@ class Controller(MemoryController):
             self._pending_audit.record_commit(self.last_applied)
         self.tell_facts()
         if self.state.get_own_incarnation() > self.identity.incarnation:
-            self.go_on_after(self.identity.incarnation)
+            self.continue_after_incarnation(self.identity.incarnation)
         return value
 
     def tell_facts(self) -> None:
@@ -160,19 +160,19 @@ class End(SessionEnd):
         self._peer = peer
         self._link = f"{peer.label} -> {owner.label}"
         self._began_with = owner.state
-        self.carry_out(self.session.on_open(self.now_ms, self.clock))
+        self.execute_effects(self.session.on_open(self.now_ms, self.clock))
 
     def ingest(self, effect: Ingest) -> None:
         """Receives runs, and prints them."""
         self.owner.output.tell(self._link, f"runs {words.events_in(effect.runs)}")
         super().ingest(effect)
 
-    def must_begin_anew(self) -> bool:
+    def needs_new_session(self) -> bool:
         """Follows the result of comparing positions. Returns whether another session is needed."""
         found, peer = self.comparison, self.session.peer
         if found is not None and found.lost_incarnation:
             self.owner.tell(f"finds that {peer} has more of its events than its own log")
-            self.owner.go_on_after(found.lost_incarnation)
+            self.owner.continue_after_incarnation(found.lost_incarnation)
         elif found is not None and found.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
             self.owner.submit(lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset))
@@ -207,12 +207,12 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
             exchange_frames(below, above)
         for below, above in sessions:
             _pass_on_acknowledgements(below, above)
-        if any(end.must_begin_anew() for end in ends):
+        if any(end.needs_new_session() for end in ends):
             return False
         latest_ms = max(end.now_ms for end in ends)
         for controller in dict.fromkeys(end.owner for end in ends):
             controller.reconcile(latest_ms)
-        if any(end.must_begin_anew() for end in ends):
+        if any(end.needs_new_session() for end in ends):
             return False
         for end in ends:
             end.wake()
@@ -230,4 +230,4 @@ def _pass_on_acknowledgements(below: End, above: End) -> None:
     for domain, positions in above.owner.durable_above.items():
         known = held.get(domain, {})
         news = {s: n for s, n in positions.items() if min(n, state.received(s)) > known.get(s, 0)}
-        above.carry_out(above.session.forward_upstream_ack(domain, news, above.now_ms))
+        above.execute_effects(above.session.forward_upstream_ack(domain, news, above.now_ms))

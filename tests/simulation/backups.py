@@ -72,7 +72,7 @@ class Backups:
         world, controllers = self._world, self._fleet.controllers
         for _ in range(world.between(1, MAX_RESTORES)):
             if self._last_planned is None or world.happens(0.3):
-                self._last_planned = world.chance.choice(controllers)
+                self._last_planned = world.rng.choice(controllers)
             site = [self._last_planned]
             while site[-1].parent is not None and world.happens(A_SITE):
                 site.append(controllers[site[-1].parent])
@@ -160,7 +160,7 @@ class Backups:
         history.forgetful.add(controller.name)
         self._restores[controller.name] += 1
         for replica in controller.replicas:
-            self._world.after(self._world.between(20, 400), replica.come_back)
+            self._world.after(self._world.between(20, 400), replica.come_online)
 
     def check_repair(self, controller: Controller, repair: event_pb2.LogRepair) -> None:
         """Checks I17 for a commit. Raises `InvariantViolated`."""

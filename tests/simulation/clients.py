@@ -79,15 +79,15 @@ class Clients:
     def ask(self) -> None:
         """A client sends a write to some controller."""
         world = self._world
-        domain = world.chance.choice(self._domains)
-        aspect, subject, permission = world.chance.choice(TARGETS)
+        domain = world.rng.choice(self._domains)
+        aspect, subject, permission = world.rng.choice(TARGETS)
         self._count += 1
         request = Request(f"r{self._count}", domain, subject, ASPECTS[aspect], permission, self._body(ASPECTS[aspect]))
         self._ask(request, self._near(domain))
 
     def change_strategy(self) -> None:
         """An operator sets the conflict strategy of a domain, at some controller."""
-        rng = self._world.chance
+        rng = self._world.rng
         controller = rng.choice(self._fleet.contested)
         domain = controller.domain
         spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=rng.choice(STRATEGIES))
@@ -97,7 +97,7 @@ class Clients:
 
     def report(self, controller: Controller | None = None, node: str = "nodes/n0") -> None:
         """A node reports to its domain's controller, by default to any. This needs no authority."""
-        controller = controller or self._world.chance.choice(self._fleet.controllers)
+        controller = controller or self._world.rng.choice(self._fleet.controllers)
         replica = self._replica(controller)
         self._count += 1
         body = node_pb2.ActualState(reported_version=f"v{self._count}")
@@ -111,14 +111,14 @@ class Clients:
     def transfer(self) -> None:
         """An operator transfers the authority over a domain, planned or forced, at the parent's master."""
         world = self._world
-        child = world.chance.choice(self._fleet.controllers[1:])
+        child = world.rng.choice(self._fleet.controllers[1:])
         if world.happens(0.7):
-            contested = world.chance.choice(self._fleet.contested)
-            child = world.chance.choice([contested, *self._above(contested)[:-1]])
+            contested = world.rng.choice(self._fleet.contested)
+            child = world.rng.choice([contested, *self._above(contested)[:-1]])
         candidates = [child, *self._above(child)]
-        target = world.chance.choice(candidates).name
+        target = world.rng.choice(candidates).name
         force = world.happens(0.5)
-        actor = world.chance.choice(self._above(child))
+        actor = world.rng.choice(self._above(child))
         replica = self._replica(actor)
         self._count += 1
         request_id = f"t{self._count}"
@@ -326,7 +326,7 @@ class Clients:
     def _replica(self, controller: Controller) -> Replica | None:
         """Returns the replica that a client reaches, which is any replica that considers itself the leader."""
         believers = [r for r in controller.replicas if r.alive and r.is_leader]
-        return self._world.chance.choice(believers) if believers else None
+        return self._world.rng.choice(believers) if believers else None
 
     def _above(self, controller: Controller) -> list[Controller]:
         found = []
@@ -339,8 +339,8 @@ class Clients:
         """Returns a controller for the clients of a domain: its own, one above, or sometimes any."""
         controller = self._fleet.controller_of_domain[domain]
         if self._world.happens(0.1):
-            return self._world.chance.choice(self._fleet.controllers)
-        return self._world.chance.choice([controller, self._world.chance.choice(self._above(controller))])
+            return self._world.rng.choice(self._fleet.controllers)
+        return self._world.rng.choice([controller, self._world.rng.choice(self._above(controller))])
 
     def _body(self, aspect: Aspect) -> Any:
         version = f"v{self._count}"

@@ -415,7 +415,7 @@ class Endpoint:
     def _clock(self) -> int:
         controller = self.replica.controller
         is_child = self.role is PeerRole.CHILD
-        return self.replica.clock.read(controller.told_ms() if is_child else controller.wall_ms())
+        return self.replica.clock.read(controller.advertised_ms() if is_child else controller.wall_ms())
 
 
 def _ignore(value: Any, error: Exception | None) -> None:

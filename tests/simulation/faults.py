@@ -20,9 +20,9 @@ class Faults:
         self._fleet = fleet
         self._world = fleet.world
 
-    def strike(self) -> None:
+    def inject_random_fault(self) -> None:
         """Causes one random fault."""
-        chosen = self._world.chance.random()
+        chosen = self._world.rng.random()
         if chosen < 0.15:
             self.cut()
         elif chosen < 0.55:
@@ -32,12 +32,12 @@ class Faults:
         elif chosen < 0.85:
             self.pause()
         else:
-            self.bend_clock()
+            self.skew_clock()
 
     def fill_log(self) -> None:
         """The log of a controller is full for a while."""
-        controller: Controller = self._world.chance.choice(
-            [*self._fleet.contested, self._world.chance.choice(self._fleet.controllers)]
+        controller: Controller = self._world.rng.choice(
+            [*self._fleet.contested, self._world.rng.choice(self._fleet.controllers)]
         )
         self._world.trace(f"the log of {controller.name} is full")
         self._fleet.history.figures.full_logs += 1
@@ -68,9 +68,9 @@ class Faults:
     def _link(self) -> int:
         """Returns a link, mostly one between writers of the same domain."""
         if self._world.happens(0.7):
-            controller: Controller = self._world.chance.choice(self._fleet.contested)
+            controller: Controller = self._world.rng.choice(self._fleet.contested)
             path = self._fleet.network.path(controller.number, 0)
-            return self._world.chance.choice(path)
+            return self._world.rng.choice(path)
         return self._world.between(1, len(self._fleet.controllers) - 1)
 
     def cut(self) -> None:
@@ -85,7 +85,7 @@ class Faults:
         self._fleet.history.faults.add("partition")
         world = self._world
         child = self._link()
-        directions = world.chance.choice(([UP, DOWN], [UP, DOWN], [UP], [DOWN]))
+        directions = world.rng.choice(([UP, DOWN], [UP, DOWN], [UP], [DOWN]))
         self._fleet.network.block(child, directions)
         self._fleet.history.figures.cuts += 1
         world.trace(f"the link of c{child} is partitioned, directions {directions}")
@@ -102,7 +102,7 @@ class Faults:
         replica.crash()
         controller = replica.controller
         self._world.after(LEASE_MS, controller.elect)
-        self._world.after(self._world.between(50, 1500), replica.come_back)
+        self._world.after(self._world.between(50, 1500), replica.come_online)
 
     def pause(self) -> None:
         """Pauses a leader for a while."""
@@ -119,14 +119,14 @@ class Faults:
             replica.resume()
 
     def _any_leader(self) -> Replica | None:
-        return self._world.chance.choice(self._fleet.controllers).leader
+        return self._world.rng.choice(self._fleet.controllers).leader
 
-    def bend_clock(self) -> None:
+    def skew_clock(self) -> None:
         """Skews, freezes or advances a controller's clock."""
         self._fleet.history.faults.add("clock")
         world = self._world
-        controller: Controller = world.chance.choice(self._fleet.controllers)
-        how = world.chance.random()
+        controller: Controller = world.rng.choice(self._fleet.controllers)
+        how = world.rng.random()
         if how < 0.3:
             controller.skew_ms += world.between(-3000, 3000)
         elif how < 0.6:

@@ -102,7 +102,7 @@ class Controller:
             can_deploy_versions=probability(0.8),
         )
         #: The conflict strategy with which its domain is declared.
-        self.first_strategy = world.chance.choice(STRATEGIES)
+        self.first_strategy = world.rng.choice(STRATEGIES)
         self.keep_open = probability(0.8)
         self.batch_events = 0 if probability(0.7) else world.between(1, 4)
         self.read_commits = 64 if probability(0.7) else world.between(1, 4)
@@ -135,7 +135,7 @@ class Controller:
             return self.frozen_at_ms
         return self.fleet.world.wall_ms + self.skew_ms
 
-    def told_ms(self) -> int:
+    def advertised_ms(self) -> int:
         """Returns the time sent to children: the earlier of this controller's time and its connected parent's."""
         parent_ms = self.leader.parent_ms() if self.leader is not None else None
         return self.wall_ms() if parent_ms is None else min(self.wall_ms(), parent_ms)
@@ -192,7 +192,7 @@ class Controller:
             return
         running = [r for r in self.replicas if r.alive and not r.paused]
         if running:
-            self.fleet.world.chance.choice(running).become_leader()
+            self.fleet.world.rng.choice(running).become_leader()
             self.dial_soon()
 
     def note_receipts(self, built: BuiltCommit) -> None:
@@ -245,7 +245,7 @@ class Controller:
             return
         self._dialling = True
         world = self.fleet.world
-        delay_ms = REDIAL.delay_ms(self.dial_attempts, world.chance.random())
+        delay_ms = REDIAL.delay_ms(self.dial_attempts, world.rng.random())
         if not self.keep_open and not self.fleet.healed:
             delay_ms += world.between(0, 600)
         self.dial_attempts += 1
@@ -313,7 +313,7 @@ class Fleet:
         self.controllers: list[Controller] = []
         for number, parent in enumerate(parents):
             self.controllers.append(Controller(self, number, parent if number else None))
-        self.contested = [world.chance.choice(self.controllers[1:]) for _ in range(world.between(1, MAX_CONTESTED))]
+        self.contested = [world.rng.choice(self.controllers[1:]) for _ in range(world.between(1, MAX_CONTESTED))]
         self.by_name = {c.name: c for c in self.controllers}
         self.controller_of_domain = {c.domain: c for c in self.controllers}
         links = {
@@ -413,9 +413,9 @@ class Fleet:
         for controller in self.controllers:
             self.world.after(self.world.between(0, 100), controller.elect)
         self.world.after(101, self._begin)
-        self.go_on()
+        self.enable_faults()
 
-    def go_on(self) -> None:
+    def enable_faults(self) -> None:
         """Faults may happen from now on."""
         self.healed = False
         self.world.after(TICK_MS, self._tick)
@@ -505,7 +505,7 @@ def _random_tree(world: World) -> list[int]:
     """Returns the parent of each controller."""
     parents = [0]
     depths = [0]
-    for _ in range(1, world.chance.choice(SIZES)):
+    for _ in range(1, world.rng.choice(SIZES)):
         parent = world.between(0, len(parents) - 1)
         while depths[parent] >= MAX_DEPTH:
             parent = parents[parent]

@@ -499,7 +499,7 @@ def _find_reordered_conflicts(live: FederationState, fresh: FederationState) -> 
 
 def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """A replay of a random controller's log must give the same state as its leader has."""
-    controller = fleet.world.chance.choice(fleet.controllers)
+    controller = fleet.world.rng.choice(fleet.controllers)
     fresh = ObservedState(controller.name, VERIFIER, ROOT.public_key, fleet.history)
     for _ in range(MAX_REPLAYS):
         for data in controller.log.data:

@@ -38,7 +38,7 @@ class KeyFaults:
     def revoke(self, max_age_ms: int = 0) -> None:
         """Revokes any controller but the root. With `max_age_ms`, also voids its events since a random time."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(fleet.controllers[1:])
+        child = world.rng.choice(fleet.controllers[1:])
         masters = [
             controller.leader
             for controller in fleet.controllers
@@ -47,7 +47,7 @@ class KeyFaults:
         ]
         if not masters:
             return
-        replica, age_ms = world.chance.choice(masters), world.between(0, max_age_ms)
+        replica, age_ms = world.rng.choice(masters), world.between(0, max_age_ms)
 
         def revoke(proposal: Proposal) -> None:
             state, name = proposal.state, child.name
@@ -72,7 +72,7 @@ class KeyFaults:
     def change_key(self) -> None:
         """Grants the next key to any controller but the root, which then completes the planned change."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(fleet.controllers[1:])
+        child = world.rng.choice(fleet.controllers[1:])
         masters = [
             controller.leader
             for controller in fleet.controllers
@@ -90,12 +90,12 @@ class KeyFaults:
             proposal.write(domain, f"controllers/{name}", KEY_GRANT, record, principal=PRINCIPAL)
             world.trace(f"{state.controller} grants {name} its next key")
 
-        world.chance.choice(masters).submit(grant, lambda *_: None)
+        world.rng.choice(masters).submit(grant, lambda *_: None)
 
     def forge(self) -> None:
         """An intruder sends a forged run from a controller to its parent."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(fleet.controllers[1:])
+        child = world.rng.choice(fleet.controllers[1:])
         assert child.parent is not None
         replica = fleet.controllers[child.parent].leader
         if replica is None or not replica.state.keys.list_granted_domains(child.name):
@@ -117,7 +117,7 @@ class KeyFaults:
     def _forged(self, state: FederationState, child: Controller) -> event_pb2.Run | None:
         """Returns a run that continues a stream, with no key, another controller's key, or an old one."""
         world = self._world
-        stream, signer = world.chance.choice(
+        stream, signer = world.rng.choice(
             [
                 (self._own(state, child), None),
                 (self._of_parent(state, child), signer_of("intruder")),
@@ -162,4 +162,4 @@ class KeyFaults:
             and stream.origin.controller not in (child.name, state.controller)
             and not state.authority.is_within(self._fleet.by_name[stream.origin.controller].domain, child.domain)
         ]
-        return self._world.chance.choice(sorted(above)) if above else None
+        return self._world.rng.choice(sorted(above)) if above else None

@@ -68,7 +68,7 @@ class Mix:
             ("partition", self.faults.cut, 0, 2),
             ("crash", self.faults.crash, 1, 2),
             ("pause", self.faults.pause, 1, 2),
-            ("clock", self.faults.bend_clock, 1, 3),
+            ("clock", self.faults.skew_clock, 1, 3),
             ("full-log", self.faults.fill_log, 1, 2),
             ("throttling", fleet.change_child_limit, 1, 4),
             ("transfer", self.clients.transfer, 1, MAX_TRANSFERS),

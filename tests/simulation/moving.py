@@ -131,7 +131,7 @@ class SiteMove:
             self._coordinator.leader.submit(draft, _ignore)
 
     def _write(self) -> None:
-        rng = self._world.chance
+        rng = self._world.rng
         writers = [self._source, *self._path(self._source)]
         writer = rng.choice([*writers, self._successor] if self._successor else writers)
         if writer.leader is not None and not writer.has_left:
@@ -164,11 +164,11 @@ class SiteMove:
         ]
         facts: dict[Any, Any]
         if world.happens(0.4):
-            subject, is_deleted = world.chance.choice(POLICIES), world.happens(0.2)
+            subject, is_deleted = world.rng.choice(POLICIES), world.happens(0.2)
             facts = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
             facts[EXISTENCE] = facts_pb2.Existence(exists=not is_deleted)
         elif here and world.happens(0.7):
-            subject = world.chance.choice(here)
+            subject = world.rng.choice(here)
             facts = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
             if writer.domain == domain and world.happens(0.5):
                 facts = {ACTUAL_STATE: node_pb2.ActualState(reported_version=version)}

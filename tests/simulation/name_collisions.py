@@ -60,13 +60,13 @@ class NameCollisions:
         return [(partial(self._submit, step), most) for step, most in steps.items()]
 
     def _submit(self, step: Callable[[Controller, Proposal], None]) -> None:
-        controller = self._world.chance.choice(self._fleet.controllers)
+        controller = self._world.rng.choice(self._fleet.controllers)
         if controller.leader is not None:
             controller.leader.submit(partial(step, controller), lambda value, error: None)
 
     def _declare(self, controller: Controller, proposal: Proposal) -> None:
         world, state = self._world, proposal.state
-        table, domain = state.authority, world.chance.choice(SHARED_IDS)
+        table, domain = state.authority, world.rng.choice(SHARED_IDS)
         parents = [d for d in table.records if table.is_master_of_record(controller.name, d)]
         # After a restore, a controller may not know any more that it has used the id.
         is_used = any(by is controller and path[-1] == domain for by, path in self._declared)
@@ -77,7 +77,7 @@ class NameCollisions:
             or find_domains_with_collision(state, f"domains/{domain}")
         ):
             return
-        parent = world.chance.choice(parents)
+        parent = world.rng.choice(parents)
         served_by = "shared-control" if world.happens(SERVED) else ""
         if (path := table.get_path(parent)) is None or serves_other_domain(state, served_by, domain):
             return

@@ -207,9 +207,9 @@ class Replica:
         restarts.
         """
         self.crash()
-        self.world.after(self.world.between(1, 50), self.come_back)
+        self.world.after(self.world.between(1, 50), self.come_online)
 
-    def come_back(self) -> None:
+    def come_online(self) -> None:
         """The process starts again, unless it is running."""
         if not self.alive:
             self.restart()
@@ -338,7 +338,7 @@ class Replica:
         """
         number = self.controller.parent
         linked = any(end.role is PeerRole.PARENT and end.peer_clock_ms() is not None for end in self.endpoints)
-        return self.controller.fleet.controllers[number].told_ms() if number is not None and linked else None
+        return self.controller.fleet.controllers[number].advertised_ms() if number is not None and linked else None
 
     def _reach_log(self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]) -> None:
         """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`

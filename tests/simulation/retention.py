@@ -23,7 +23,7 @@ class Retention:
     def shorten_one(self, retention_ms: int) -> None:
         """Prunes a part of one controller's log."""
         world = self._fleet.world
-        controller: Controller = world.chance.choice(self._fleet.controllers)
+        controller: Controller = world.rng.choice(self._fleet.controllers)
         leader, log = controller.leader, controller.log
         if leader is None or leader.state.next_offset != len(log.commits):
             return

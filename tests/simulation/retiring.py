@@ -31,7 +31,7 @@ class Retirements:
     def retire(self) -> None:
         """Retires a domain at each controller that considers itself the master-of-record of the domain's parent."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
+        child = world.rng.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
         for above in self._above(child):
             if above.leader is not None:
                 above.leader.submit(partial(self._write, child), lambda value, error: None)

@@ -57,7 +57,7 @@ def simulate_fleet(
     The tree (`parents`) and the fault kinds are random by default.
     """
     world = World(seed, verbose=verbose)
-    fleet = Fleet(world, world.chance.choice(ROLLOUT_TREES) if with_rollouts else parents)
+    fleet = Fleet(world, world.rng.choice(ROLLOUT_TREES) if with_rollouts else parents)
     gc.disable()
     try:
         _play(fleet, Mix(fleet, draw_kinds(world) if kinds is None else kinds), with_rollouts=with_rollouts)
@@ -78,7 +78,7 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
         if kind in mix.kinds:
             fleet.backups.plan(300, FAULTY_MS - 100, is_announced=kind == "restore")
     if "move" in mix.kinds and rollouts is None and (pairs := choices(fleet)):
-        fleet.moving = SiteMove(fleet, *world.chance.choice(pairs))
+        fleet.moving = SiteMove(fleet, *world.rng.choice(pairs))
         fleet.moving.plan(FAULTY_MS)
     retiring = Retirements(fleet)
     if "retirement" in mix.kinds and not with_rollouts:
@@ -121,10 +121,10 @@ def _reconnect_air_gaps(fleet: Fleet) -> None:
 def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> None:
     world, retiring = fleet.world, Retirements(fleet)
     world.renew_events()
-    fleet.go_on()
+    fleet.enable_faults()
     rollouts.start_last_rollout()
     # A transfer would pause the rollout until a user resumes it, which would also free the slots of retired domains.
-    steps = {retiring.retire: 3, mix.faults.strike: 3, mix.clients.ask: 6, mix.clients.report: 4}
+    steps = {retiring.retire: 3, mix.faults.inject_random_fault: 3, mix.clients.ask: 6, mix.clients.report: 4}
     for step, most in steps.items():
         for _ in range(world.between(1, most)):
             world.after(world.between(50, RETIRING_MS - 100), step)
@@ -140,7 +140,7 @@ def _plan_requests(world: World, clients: Clients, strikes: Sequence[int]) -> No
     for _ in range(world.between(6, 11)):
         at_ms = world.between(300, FAULTY_MS - 300)
         if strikes and world.happens(0.5):
-            at_ms = world.chance.choice(strikes) + world.between(20, 600)
+            at_ms = world.rng.choice(strikes) + world.between(20, 600)
         for _ in range(world.between(1, 4)):
             world.after(at_ms + world.between(0, 30), clients.ask)
     for _ in range(world.between(2, 6)):

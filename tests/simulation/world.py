@@ -26,7 +26,7 @@ class World:
     """Time, randomness, and the queue of events."""
 
     def __init__(self, seed: int, *, verbose: bool = False, max_events: int = MAX_EVENTS) -> None:
-        self.seed, self.chance = seed, random.Random(seed)
+        self.seed, self.rng = seed, random.Random(seed)
         self.now_ms = 0
         #: Time of the clocks that was skipped, because nothing happened.
         self.idle_ms = 0
@@ -74,11 +74,11 @@ class World:
 
     def between(self, low: int, high: int) -> int:
         """Returns a random whole number from `low` to `high`, including both."""
-        return low + int(self.chance.random() * (high - low + 1))
+        return low + int(self.rng.random() * (high - low + 1))
 
     def happens(self, probability: float) -> bool:
         """Returns true with this probability."""
-        return self.chance.random() < probability
+        return self.rng.random() < probability
 
     def trace(self, text: str) -> None:
         """Prints what happens, if the simulation is verbose."""

@@ -67,7 +67,7 @@ def simulate_year(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the year of one seed, and returns its numbers. Raises `InvariantViolated`."""
     gc.disable()
     try:
-        return Year(seed, verbose=verbose).play()
+        return Year(seed, verbose=verbose).run()
     finally:
         gc.enable()
 
@@ -89,7 +89,7 @@ class Year:
         #: Size of each controller's state at the end of the first quarter.
         self._sizes: dict[str, int] = {}
 
-    def play(self) -> Statistics:
+    def run(self) -> Statistics:
         """Simulates the year, and returns its numbers. Raises `InvariantViolated`."""
         self._fleet.start()
         backup = None
@@ -97,7 +97,7 @@ class Year:
             self._live_through(backup)
             backup = self._backups.take(self._zone) if month == BACKUP_MONTH else None
             self._look_back(month)
-            self._fleet.go_on()
+            self._fleet.enable_faults()
         self._fleet.history.figures.events = self._world.events
         return self._fleet.history.figures
 

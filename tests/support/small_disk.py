@@ -52,7 +52,7 @@ class SmallDisk:
                 except OSError:
                     continue
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """Deletes what `fill` wrote."""
         self._ballast.unlink()
 

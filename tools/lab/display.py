@@ -108,8 +108,8 @@ class LiveLine:
         self._console = console
         self._live = live
         self._began_s = time.monotonic()
-        self._said = ""
-        self._said_s = self._began_s
+        self._printed = ""
+        self._printed_s = self._began_s
 
     @property
     def elapsed_s(self) -> float:
@@ -126,8 +126,8 @@ class LiveLine:
             self._live.update(Spinner("dots", text=text, style="cyan"))
             return
         now_s = time.monotonic()
-        if seen != self._said and now_s - self._said_s >= PLAIN_INTERVAL_S:
-            self._said, self._said_s = seen, now_s
+        if seen != self._printed and now_s - self._printed_s >= PLAIN_INTERVAL_S:
+            self._printed, self._printed_s = seen, now_s
             self._console.print(f"{INDENT}… {seen}  {duration(self.elapsed_s)}", markup=False)
 
 

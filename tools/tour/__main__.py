@@ -76,7 +76,7 @@ async def _run(directory: Path, display: Display, steps: int, *, check: bool) ->
                 await stopping
         stopping.cancel()
         display.say("stopping", style="dim")
-    left = set_up.left_behind()
+    left = set_up.leftover_pids()
     if left:
         display.failed(f"these processes did not exit: {left}")
         return FAILED

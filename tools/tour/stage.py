@@ -200,11 +200,11 @@ class TourEnvironment:
         """Records the running processes, to check at the end that none is left."""
         self.pids.update(running.pid for running in self.federation.processes.values())
 
-    def left_behind(self) -> list[int]:
+    def leftover_pids(self) -> list[int]:
         """Ids of our processes that still run."""
         return [pid for pid in sorted(self.pids) if _runs(pid)]
 
-    def troubles(self) -> list[str]:
+    def recent_log_errors(self) -> list[str]:
         """The last warnings and errors in the logs of controllers and agents, to explain a failure."""
         found = []
         for path in sorted(self.federation.directory.glob("*.log")):

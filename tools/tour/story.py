@@ -96,7 +96,7 @@ async def run_steps(stage: TourEnvironment, steps: int = len(STEPS)) -> list[Out
             summary, ok = f"RPC failed: {error}", False
         outcomes.append(Outcome(number, step.title, ok, summary, time.monotonic() - began_s))
         if not ok:
-            stage.display.failed("\n".join([summary, *stage.troubles()]))
+            stage.display.failed("\n".join([summary, *stage.recent_log_errors()]))
             break
     return outcomes
 

@@ -78,7 +78,7 @@ def run_history(world: World, seed: int) -> None:
             world.advance(pause_s)
             world.check_claims()
     print(f"{time.time() - start_s:5.0f} s: come_to_rest")
-    world.come_to_rest()
+    world.quiesce()
     if world.is_staged:
         world.finish_rollouts()
     world.change_loads_at_rest()
@@ -101,7 +101,7 @@ def run_theft_history(world: World, seed: int) -> None:
     print("steal", domain)
     theft = Theft(world, domain, rng)
     responses = (theft.revoke, theft.replace) if domain in PARENTS else (theft.replace_root,)
-    for response in (*responses, world.come_to_rest):
+    for response in (*responses, world.quiesce):
         for _ in range(ATTACKS_PER_PHASE):
             _run_fault_beside_theft(world, rng, domain)
             theft.attack()

@@ -362,7 +362,7 @@ class World:
 
     # The end of a history.
 
-    def come_to_rest(self) -> None:
+    def quiesce(self) -> None:
         """Ends all faults. Raises `FalseClaim` unless the connected controllers then know all connected nodes."""
         for name, host in self.hosts.items():
             if host.upstream is not None and name != "island":

@@ -33,18 +33,18 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
     # More than an unread connection can buffer. Only responses bypass the send window.
     for _ in range(FRAMES):
         stream.respond(relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES}))
-    await relay.say(deposit=deposit(build_report(1, "v1")))
+    await relay.send(deposit=deposit(build_report(1, "v1")))
     await until(lambda: controller.body(ROOT, "nodes/n1", ACTUAL_STATE))
     notifications = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while controller.host.relay_links.streams:
                 notifications += 1
-                await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=notifications))
+                await relay.send(heartbeats=relay_pb2.HeartbeatBatch(number=notifications))
         await until(lambda: not controller.host.relay_links.streams)
     assert notifications > MAX_QUEUED_RESPONSES - FRAMES
     again = ScriptedRelay(controller)
-    await again.greet()
+    await again.handshake()
     offset = controller.replica.state.next_offset
     ack = await send_buffered_reports(again, deposit(build_report(1, "v1")))
     assert (ack.sequence, ack.problem) == (1, "")

@@ -67,7 +67,7 @@ async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(
     zone = tree["zone"]
     link.swallow_replies()
     writing = asyncio.create_task(zone.create_policy("zone", "lost-answer", request_id="r-1"))
-    await until(lambda: tree["global"].knows("zone", "lost-answer"), "the write at its master")
+    await until(lambda: tree["global"].has_policy("zone", "lost-answer"), "the write at its master")
     await until(lambda: link.swallowed_bytes, "an answer that is lost")
     link.heal()
     with pytest.raises(grpc.aio.AioRpcError) as lost:
@@ -96,11 +96,11 @@ async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Con
         assert parent is not None
         object.__setattr__(parent, "addresses", (quick.endpoint,))
         await zone.start()
-        await until(lambda: root.knows("zone", "held-19"), "all writes by the new connection")
+        await until(lambda: root.has_policy("zone", "held-19"), "all writes by the new connection")
         before = {s: h.chain_hash for s, h in root.replica.state.streams.items()}
         slow.heal()
         await zone.create_policy("zone", "after")
-        await until(lambda: root.knows("zone", "after"), "a write after the late ones")
+        await until(lambda: root.has_policy("zone", "after"), "a write after the late ones")
         await until(lambda: slow.connections == 0, "the end of the old connection")
         assert root.replica.state.streams.keys() >= before.keys()
         assert not root.replica.state.evidence

@@ -65,7 +65,7 @@ class HostileChild:
                 return frame
         raise AssertionError(f"no {kind} came: {seen}")
 
-    def greet(self, **fields: Any) -> None:
+    def handshake(self, **fields: Any) -> None:
         """Sends a handshake that is valid except for `fields`."""
         right: dict[str, Any] = {
             "versions": VERSIONS,
@@ -80,7 +80,7 @@ class HostileChild:
 
     def begin(self) -> None:
         """Handshake and comparison, as a child without any events, until events can be exchanged."""
-        self.greet()
+        self.handshake()
         self.send(have_digests=sync_pb2.HaveDigests(last=True))
         self.send(have_positions=sync_pb2.HavePositions(last=True))
         self.wait_for("have_positions")

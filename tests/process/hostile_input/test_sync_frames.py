@@ -52,7 +52,7 @@ def test_peer_that_is_not_a_child_is_disconnected(
     attacked: AttackedFederation, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
 ) -> None:
     with attacked.child() as child:
-        child.greet(**fields)
+        child.handshake(**fields)
         assert _goodbye(child, reason)
 
 

@@ -100,29 +100,29 @@ class RequestMaker:
     """Generates random requests."""
 
     def __init__(self, rng: random.Random, vocabulary: Vocabulary) -> None:
-        self._chance = rng
+        self._rng = rng
         self._vocabulary = vocabulary
         #: True: the request contains only what an honest client might send, so it is processed further.
         self._honest = False
 
     def request(self, kind: Descriptor) -> bytes:
         """Returns the bytes of a request. Most are valid messages."""
-        self._honest = self._chance.random() < 0.4
+        self._honest = self._rng.random() < 0.4
         data: bytes = self.message(kind).SerializeToString()
-        if self._honest or self._chance.random() < 0.8:
+        if self._honest or self._rng.random() < 0.8:
             return data
-        return self._chance.choice(SPOILERS)(self._chance, kind, data)
+        return self._rng.choice(SPOILERS)(self._rng, kind, data)
 
     def message(self, kind: Descriptor, level: int = 0) -> Any:
         """Returns a message with some of its fields set."""
         made: Any = message_factory.GetMessageClass(kind)()
         if kind.full_name in _SPECIAL:
             if not self._honest:
-                _SPECIAL[kind.full_name](self._chance, made)
+                _SPECIAL[kind.full_name](self._rng, made)
             return made
-        share = self._chance.choice((0.2, 0.5, 0.8)) if level == 0 else 0.4
+        share = self._rng.choice((0.2, 0.5, 0.8)) if level == 0 else 0.4
         for field in kind.fields:
-            if self._chance.random() < share:
+            if self._rng.random() < share:
                 self._set(made, field, level)
         return made
 
@@ -130,8 +130,8 @@ class RequestMaker:
         if _is_map(field):
             self._fill_map(getattr(made, field.name), field)
         elif field.is_repeated:
-            count = self._chance.choice((1, 1, 2, 3))
-            if level == 0 and not self._honest and self._chance.random() < 0.1:
+            count = self._rng.choice((1, 1, 2, 3))
+            if level == 0 and not self._honest and self._rng.random() < 0.1:
                 count = 600
             if field.type == FieldDescriptor.TYPE_MESSAGE:
                 if level < MAX_LEVELS:
@@ -148,14 +148,14 @@ class RequestMaker:
 
     def _fill_map(self, held: Any, field: Any) -> None:
         key, value = (field.message_type.fields_by_name["key"], field.message_type.fields_by_name["value"])
-        for _ in range(self._chance.choice((1, 2, 70))):
+        for _ in range(self._rng.choice((1, 2, 70))):
             if value.type == FieldDescriptor.TYPE_MESSAGE:
                 held[self._scalar(key)].CopyFrom(self.message(value.message_type, MAX_LEVELS))
             else:
                 held[self._scalar(key)] = self._scalar(value)
 
     def _scalar(self, field: Any) -> Any:
-        rng = self._chance
+        rng = self._rng
         if self._honest and field.type in _INTEGERS:
             return rng.randint(0, 20)
         if field.type in _INTEGERS:
@@ -175,7 +175,7 @@ class RequestMaker:
         return self._text(field.name)
 
     def _text(self, field: str) -> str:
-        rng = self._chance
+        rng = self._rng
         drawn = rng.random()
         if self._honest or drawn < 0.7:
             return self._vocabulary.word(rng, field)

@@ -231,13 +231,13 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     shop: ShopChart, start_process: ProcessStarter
 ) -> None:
     application, done = Application(start_process, shop.updater), (UpdateState.SUCCEEDED, "")
-    assert application.bring_to(shop.release("1"), db={"password": "hunter2"}) == done
+    assert application.update_to(shop.release("1"), db={"password": "hunter2"}) == done
     assert application.after(lambda: shop.run("kubectl set image deployment/web web=x")) == done
     assert shop.container["image"] == "web:1"
     rejection = 'stage: the release does not list the value "image" in allowed-values'
-    assert application.bring_to(shop.release("3"), image="x") == (UpdateState.FAILED, rejection)
+    assert application.update_to(shop.release("3"), image="x") == (UpdateState.FAILED, rejection)
     shop.more_manifest = 'environment = { NAMESPACE = "other" }'
-    assert "a different NAMESPACE" in application.bring_to(shop.release("2"))[1]
+    assert "a different NAMESPACE" in application.update_to(shop.release("2"))[1]
 
     assert application.end("removed") == done
     assert not shop.run("kubectl get deployments,secrets")

@@ -65,7 +65,7 @@ class Fleet:
     def __init__(self, network: Network, machines: dict[str, Machine], shell: OperatorShell, directory: Path) -> None:
         self.network = network
         self.hosts = {name.partition(".")[0]: machine for name, machine in machines.items()}
-        self.run, self.play = shell.run, shell.play
+        self.run, self.run_guide = shell.run, shell.run_guide
         self._directory = directory
 
     def write_in(self, *domains: str) -> None:
@@ -149,7 +149,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
 
 
 def test_fleet_is_deployed_on_empty_hosts(fleet: Fleet) -> None:
-    printed = fleet.play("deploy/controllers.md#set-up-a-federation")
+    printed = fleet.run_guide("deploy/controllers.md#set-up-a-federation")
     assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
     assert "user:bob has operator in zone-1" in printed, "Bob was refused"
     assert printed.count("can be restored") == 2
@@ -164,7 +164,7 @@ def test_fleet_is_deployed_on_empty_hosts(fleet: Fleet) -> None:
 def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
     process = ("systemctl", "show", "--property=MainPID", "souverix-controller@global")
     before = fleet.hosts["hq"].run(*process)
-    fleet.play("deploy/controllers.md#add-regions-and-zones")
+    fleet.run_guide("deploy/controllers.md#add-regions-and-zones")
     assert fleet.hosts["hq"].run(*process) == before
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7", "edge-8")
@@ -173,7 +173,7 @@ def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
 
 def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
     settings = fleet.hosts["edge-7"].run("cat", "/etc/souverix/node.toml")
-    fleet.play("deploy/high-availability.md")
+    fleet.run_guide("deploy/high-availability.md")
     # The only host that the node's settings name is gone.
     fleet.hosts["zone-1"].power_off()
     fleet.write_in("global", "zone-1", "zone-2")
@@ -184,13 +184,13 @@ def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
 
 
 def test_autonomy_sync_mode_and_conflict_strategy_can_be_changed(fleet: Fleet) -> None:
-    fleet.play("operate/domains.md#configure-autonomy-and-sync")
+    fleet.run_guide("operate/domains.md#configure-autonomy-and-sync")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
 
 def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
-    fleet.play("security/certificates.md#change-a-signing-key")
+    fleet.run_guide("security/certificates.md#change-a-signing-key")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
@@ -199,8 +199,8 @@ def test_domain_and_root_cas_are_rotated_while_a_node_is_offline(fleet: Fleet) -
     roots = "ssh root@edge-8.fleet.example cat /var/lib/souverix-node/tls/roots.pem"
     earlier_root = fleet.run(roots)
     fleet.hosts["edge-7"].power_off()
-    fleet.play("security/certificates.md#rotate-a-ca")
-    fleet.play("security/certificates.md#rotate-the-root-ca")
+    fleet.run_guide("security/certificates.md#rotate-a-ca")
+    fleet.run_guide("security/certificates.md#rotate-the-root-ca")
     fleet.run(f'until [[ "$({roots})" != *"{earlier_root.strip()}"* ]]; do sleep 1; done')
     fleet.hosts["edge-7"].power_on()
     fleet.write_in("global", "zone-1", "zone-2")
@@ -212,7 +212,7 @@ def test_site_moves_to_another_region(fleet: Fleet) -> None:
     # The root rotation has restarted all links, so downstream link states are unknown for a few seconds.
     dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)
-    fleet.play("operate/domains.md#move-a-site")
+    fleet.run_guide("operate/domains.md#move-a-site")
     fleet.write_in("global", "zone-1", "zone-2b")
     fleet.wait_for_nodes("edge-8")
     moved = set(fleet.read("get nodes --domain zone-2b --limit 0 -o name").split())
@@ -249,7 +249,7 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
     fleet.wait_for_nodes()
     for name in ("zone-2", "edge-8"):
         fleet.hosts[name].power_off()
-    fleet.play("operate/domains.md#retire-a-domain")
+    fleet.run_guide("operate/domains.md#retire-a-domain")
     fleet.write_in("global", "zone-1")
     written = fleet.acknowledged()
     kept = {node for node, at in written.items() if at in ("global", "zone-1")}

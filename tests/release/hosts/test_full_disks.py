@@ -63,7 +63,7 @@ class Refusal(NamedTuple):
 def disk_fault(request: pytest.FixtureRequest, federation: LocalFederation) -> Refusal:
     if request.param == "full":
         disk: SmallDisk = request.getfixturevalue("disk")
-        return Refusal(disk.fill, disk.make_room)
+        return Refusal(disk.fill, disk.free_space)
 
     def pid() -> int:
         return federation.processes[f"{DOMAIN}/r1"].process.pid
@@ -140,7 +140,7 @@ def test_controller_started_on_a_full_disk_serves_reads_and_later_accepts_writes
         wait_until(lambda: tells_of_the_disk(client), "an item of attention")
         assert policies(client) == sorted(taken)
         wait_until(lambda: try_write(client, "during") == "LOG_UNAVAILABLE", "a leader on that disk")
-        disk.make_room()
+        disk.free_space()
         wait_until(lambda: try_write(client, "after") == "", "writes are taken again")
         wait_until(lambda: not tells_of_the_disk(client), "the item has gone")
         assert policies(client) == sorted([*taken, "after"])
@@ -238,7 +238,7 @@ def test_agent_started_on_a_full_disk_waits_for_free_space(federation: LocalFede
     node_disk.fill()
     agent = federation.start_agent(DOMAIN, "edge-7")
     wait_until(lambda: "waiting_for_disk" in agent.log_path.read_text(), "its word")
-    node_disk.make_room()
+    node_disk.free_space()
     wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
 
 

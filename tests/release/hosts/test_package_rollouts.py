@@ -26,12 +26,12 @@ def test_grouped_packages_are_rolled_back_and_undone_together(site: AgentSite) -
         node = site.add_node(updater=updater, check="dpkg-query --show app | grep -v 3.0")
         site.adopt()
         good = site.roll_out("app", *TO_2)
-        good.reaches("COMPLETED", succeeded=1)
+        good.wait_for_state("COMPLETED", succeeded=1)
         assert installed() == ["2.0", "2.0"]
-        site.roll_out("app", "--version", "app=3.0").reaches("PAUSED", failed=1)
+        site.roll_out("app", "--version", "app=3.0").wait_for_state("PAUSED", failed=1)
         assert installed() == ["2.0", "2.0"]
-        good.undo().reaches("COMPLETED", unchanged=1)
+        good.undo().wait_for_state("COMPLETED", unchanged=1)
         good.do("undo", "--to-revision", good.revisions()[-1])
-        good.reaches("COMPLETED", succeeded=1)
+        good.wait_for_state("COMPLETED", succeeded=1)
         assert installed() == ["1.0", "1.0"]
         node.stop()

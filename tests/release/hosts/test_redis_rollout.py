@@ -164,33 +164,33 @@ def test_redis_converges_to_the_applied_file(fleet: Fleet) -> None:
     fleet.file.write_text(FLEET_FILE)
     fleet.ctl("create", "secrets", "-f", fleet.file)
     assert "plan: updates 3 nodes" in fleet.apply().out
-    rollout.reaches("COMPLETED", succeeded=3)
+    rollout.wait_for_state("COMPLETED", succeeded=3)
     assert (fleet.versions("leaked"), fleet.diff()) == (["1.0"] * 3, "")
 
     # A new version and a new password, while one zone is disconnected.
     fleet.link.cut()
     fleet.edit('"1.0"', '"2.0"')
-    rollout.reaches("TAIL", succeeded=2, deferred=1)
-    rollout.explains("UNKNOWN", {"far-1": "deferred"})
+    rollout.wait_for_state("TAIL", succeeded=2, deferred=1)
+    rollout.wait_for_explanation("UNKNOWN", {"far-1": "deferred"})
     assert fleet.versions("leaked") == ["2.0", "2.0", "1.0"]
     assert "is TAIL" in fleet.diff()
 
     ciphertext = fleet.file.read_text().partition("password: ")[2].splitlines()[0]
     fleet.edit(ciphertext, "!secret fresh")
-    rollout.reaches("TAIL", succeeded=2, deferred=1)
+    rollout.wait_for_state("TAIL", succeeded=2, deferred=1)
     assert fleet.versions("leaked") == ["", "", "1.0"]
     assert fleet.versions("fresh") == ["2.0", "2.0", ""]
     assert "is TAIL" in fleet.diff()
 
     fleet.link.heal()
-    rollout.reaches("COMPLETED", succeeded=3)
-    rollout.explains("SAFE")
+    rollout.wait_for_state("COMPLETED", succeeded=3)
+    rollout.wait_for_explanation("SAFE")
     assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
 
     # A bad release is rolled back automatically, and reaches only the canary.
     others = fleet.process_ids()[1:]
     fleet.edit('"2.0"', '"3.0"')
-    rollout.reaches("ABORTED", succeeded=2, unchanged=1)
+    rollout.wait_for_state("ABORTED", succeeded=2, unchanged=1)
     assert (fleet.versions("fresh"), fleet.process_ids()[1:]) == (["2.0"] * 3, others)
     assert "degraded" in fleet.diff(ExitCode.STOPPED)
     assert f"canary in {NEAR}" in rollout.do("status")
@@ -202,15 +202,15 @@ def test_redis_converges_to_the_applied_file(fleet: Fleet) -> None:
 
     # Neither a Git revert nor a rename restarts a server.
     assert "plan: updates no node" in fleet.edit('"3.0"', '"2.0"').out
-    rollout.reaches("COMPLETED", unchanged=3)
+    rollout.wait_for_state("COMPLETED", unchanged=3)
     assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
     assert fleet.process_ids() == running
 
     renamed = Rollout(fleet.ctl, "global/cache")
     assert "waiting to prune" in fleet.edit("global/redis", "global/cache").out
-    renamed.reaches("COMPLETED", unchanged=3)
+    renamed.wait_for_state("COMPLETED", unchanged=3)
     fleet.apply()
-    rollout.reaches("COMPLETED")
+    rollout.wait_for_state("COMPLETED")
     policies = fleet.ctl("get", "policies", "-o", "json").json["policies"]
     assert [policy["id"] for policy in policies] == ["cache"]
     assert (fleet.versions("fresh"), fleet.diff()) == (["2.0"] * 3, "")
@@ -219,8 +219,8 @@ def test_redis_converges_to_the_applied_file(fleet: Fleet) -> None:
     # A new node starts with the current version and password.
     fleet.add_node("far-2", FAR)
     wait_until(lambda: fleet.versions("fresh") == ["2.0"] * 4, "Redis on the new node")
-    renamed.reaches("COMPLETED", unchanged=4)
-    renamed.explains("SAFE")
+    renamed.wait_for_state("COMPLETED", unchanged=4)
+    renamed.wait_for_explanation("SAFE")
     query = ("get", "nodes", "--filter", "version = 2.0 AND drift.state = IN_SPEC", "-o", "name")
     wait_until(lambda: len(fleet.ctl(*query).out.split()) == 4, "four nodes without drift")
     assert (fleet.versions("leaked"), fleet.diff()) == ([""] * 4, "")

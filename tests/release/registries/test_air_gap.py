@@ -36,7 +36,7 @@ class Gap:
 
     def __init__(self, federation: LocalFederation, machine: Machine, directory: Path) -> None:
         self.federation, self.machine, self._directory = federation, machine, directory
-        self.top, self.zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
+        self.root, self.zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
         self._trips = 0
 
     def carry(self, source: Ctl, to: str) -> str:
@@ -44,7 +44,7 @@ class Gap:
         stick = self._new_stick()
         source("bundle", "export", "--to", f"{to}-control", "--out", str(stick))
         files = [str(file) for file in stick.iterdir()]
-        (self.top if to == TOP else self.zone)("bundle", "import", *files)
+        (self.root if to == TOP else self.zone)("bundle", "import", *files)
         return source("bundle", "inspect", *files).out
 
     def start_node(self, public_key: str) -> None:
@@ -66,10 +66,10 @@ class Gap:
         # The relay is a node, too. While its architecture is unknown, bundles have all platforms.
         wait_until(lambda: self.twin(RELAY).get("inventory"), "the relay's own node")
 
-    def play(self, registry: Registry) -> str:
+    def run_guide(self, registry: Registry) -> str:
         """Runs the page's commands. Returns what they print."""
         stick, printed = self._new_stick(), []
-        for ctl, block in zip((self.top, self.zone), read_shell_blocks(PAGE), strict=True):
+        for ctl, block in zip((self.root, self.zone), read_shell_blocks(PAGE), strict=True):
             for line in block.replace("registry.example.org", registry.address).splitlines():
                 line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
                 done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
@@ -115,7 +115,7 @@ def gap(tmp_path: Path) -> Iterator[Gap]:
     with podman_machine(tmp_path) as machine, federation:
         federation.start_all()
         gap = Gap(federation, machine, tmp_path)
-        gap.carry(gap.top, ZONE)
+        gap.carry(gap.root, ZONE)
         federation.wait_for_authority(ZONE)
         yield gap
 
@@ -136,7 +136,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.carry(gap.zone, TOP)
     reference, image_id = push("2.0", "signed")
     cosign.sign(reference, 3)
-    printed = gap.play(registry)
+    printed = gap.run_guide(registry)
     push("2.0", "moved")
     assert f"image web 2.0 for {OWN}: 5 of its 5 payloads" in printed
     assert f"for {OTHER}:" not in printed
@@ -148,10 +148,10 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     assert "build" in described
 
     # The moved tag does not redefine 2.0, and a container that is created from it manually is corrected.
-    moved = gap.top("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
+    moved = gap.root("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
     assert "if the tag was moved" in moved.err
-    gap.top("set", "domain", TOP, "--drift-correction", "correct")
-    gap.carry(gap.top, ZONE)
+    gap.root("set", "domain", TOP, "--drift-correction", "correct")
+    gap.carry(gap.root, ZONE)
     by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
     gap.machine.run("podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0")
     wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
@@ -159,8 +159,8 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
     gap.carry(gap.zone, TOP)
     push("3.0", "unsigned")
-    gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
-    gap.top("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
-    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
+    gap.root("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
+    gap.root("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
+    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.root, ZONE)
     assert "the release is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
     assert gap.running() == "signed"

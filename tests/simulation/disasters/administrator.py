@@ -102,7 +102,7 @@ class Administrator:
 
     def withdraw_trust(self) -> None:
         """Retires a zone, revokes its controller, or revokes one of its certificates."""
-        fleet, rng = self._fleet, self._world.chance
+        fleet, rng = self._fleet, self._world.rng
         zone = rng.choice(fleet.zones)
         draft = rng.choice([self._retire, self._revoke_controller, self._revoke_certificate])
         if self._world.happens(0.7):

@@ -44,7 +44,7 @@ def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     fleet = DisasterFleet(World(seed, verbose=verbose))
     gc.disable()
     try:
-        _Story(fleet).play()
+        _Story(fleet).run()
     finally:
         gc.enable()
     fleet.history.count_pairs()
@@ -62,7 +62,7 @@ class _Story:
         self._checks = Checks(fleet, self._administrator)
         fleet.observe = self._checks.check_trust
 
-    def play(self) -> None:
+    def run(self) -> None:
         fleet, world = self._fleet, self._world
         for zone in fleet.zones:
             zone.joins_at_start = not world.happens(LATE)
@@ -87,7 +87,7 @@ class _Story:
         self._restore(backups)
 
         # The administrator may confirm at any point: before anyone is back, or when only the stolen zone is.
-        order = world.chance.sample(fleet.peers, len(fleet.peers))
+        order = world.rng.sample(fleet.peers, len(fleet.peers))
         early = world.between(0, len(order))
         for peers in (order[:early], order[early:]):
             for peer in peers:
@@ -132,7 +132,7 @@ class _Story:
         self._work(*(partial(administrator.join, z) for z in fleet.zones if self._is_unknown(z)))
         for _ in range(world.between(1, 3)):
             if world.happens(0.3):
-                fleet.disconnect(world.chance.choice(fleet.peers))
+                fleet.disconnect(world.rng.choice(fleet.peers))
             self._work(administrator.withdraw_trust)
             if world.happens(0.8):
                 self._settle()

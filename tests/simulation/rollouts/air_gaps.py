@@ -43,13 +43,13 @@ class AirGaps:
 
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._users, self._world = rollouts, rollouts.users, rollouts.fleet.world
-        self._pick, self._tree = self._world.chance.choice, rollouts.replica().state.authority
+        self._pick, self._tree = self._world.rng.choice, rollouts.replica().state.authority
         self._bundles: list[_Bundle] = []
         self._nodes: list[Node] = []
         #: The top domains of the sites, parents first.
         self._sites: list[str] = []
 
-    def play(self, version: int) -> None:
+    def run(self, version: int) -> None:
         """Runs the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
         world, rollouts = self._world, self._rollouts
         domains = [
@@ -57,7 +57,7 @@ class AirGaps:
         ]
         if not (zones := [domain for domain in domains if domain != ROOT]):
             return
-        chosen = world.chance.sample(zones, min(len(zones), self._pick((1, 1, 2))))
+        chosen = world.rng.sample(zones, min(len(zones), self._pick((1, 1, 2))))
         self._sites = [zone for zone in zones if zone in chosen]
         self._start_policy(domains, version)
 
@@ -135,7 +135,7 @@ class AirGaps:
             (3, lambda: self._bundles.append(self._export(site, parent))),
         )
         weights, calls = zip(*actions, strict=True)
-        self._world.chance.choices(calls, weights)[0]()
+        self._world.rng.choices(calls, weights)[0]()
         # A bundle stays available after its import, and may never be picked.
         if self._bundles and self._world.happens(0.6):
             self._import(pick((self._bundles[-1], pick(self._bundles))))

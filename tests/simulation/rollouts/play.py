@@ -69,19 +69,19 @@ class RandomHistory:
     """Generates and checks the rollouts of one fleet. The checks raise `InvariantViolated`."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self._fleet, self._world, self._pick = fleet, fleet.world, fleet.world.chance.choice
+        self._fleet, self._world, self._pick = fleet, fleet.world, fleet.world.rng.choice
         self._rollouts = Rollouts(fleet)
         self._rollouts.command_failure_rate = 0.1
         self._users = self._rollouts.users
         # A separate generator keeps the histories of the other fleets independent of this choice.
         self._has_groups = Random(f"groups {self._world.seed}").random() < WITH_GROUPS
         # Most faults happen at the contested domains.
-        with_nodes = [*fleet.contested, *self._world.chance.sample(fleet.controllers, 2)]
+        with_nodes = [*fleet.contested, *self._world.rng.sample(fleet.controllers, 2)]
         self._domains = [node.domain for node in with_nodes]
         self._good_values = (1, 2, 3, 4, IRREVERSIBLE_REASON, FIXED)
         self._values = self._good_values + self._pick(((), (FALLS_BACK,), (*BAD_VALUES, CRASHES)))
         others = (Policy(ROOT, "trial"), Policy(self._pick_owner(), "patch"), Policy(self._domains[0], "site"))
-        self._policies = [Policy(ROOT, "base"), *self._world.chance.sample(others, self._pick((0, 1, 1, 2)))]
+        self._policies = [Policy(ROOT, "base"), *self._world.rng.sample(others, self._pick((0, 1, 1, 2)))]
         self._users.strategies.update({policy.name: self._pick_strategy() for policy in self._policies})
 
     def plan(self, last_ms: int) -> None:
@@ -99,7 +99,7 @@ class RandomHistory:
             world.after(200, users.set_group_label, GROUP_LABEL)
             world.after(world.between(300, 600), self._add_random_pair)
         for policy in self._policies:
-            values = {key: self._pick(self._good_values) for key in world.chance.sample(KEYS, 3)}
+            values = {key: self._pick(self._good_values) for key in world.rng.sample(KEYS, 3)}
             world.after(world.between(400, 1200), partial(users.edit, policy, values, **self._pick_settings()))
         for _ in range(world.between(2, 6)):
             world.after(world.between(1200, last_ms), self._act)
@@ -130,7 +130,7 @@ class RandomHistory:
         if self._has_groups:
             self._overlap_changes_of_a_pair()
         if Random(f"air gaps {self._world.seed}").random() < WITH_AIR_GAPS:
-            AirGaps(self._rollouts).play(FIXED)
+            AirGaps(self._rollouts).run(FIXED)
             self._repair().check_finished()
 
     def start_last_rollout(self) -> None:
@@ -196,7 +196,7 @@ class RandomHistory:
             self._restrict(pick(nodes))
         if world.happens(0.3):
             rollouts.partition(zone)
-        for node in world.chance.sample(nodes, pick((0, 0, 1, 2))):
+        for node in world.rng.sample(nodes, pick((0, 0, 1, 2))):
             node.set_online(False)
         rollouts.settle()
         users.edit(policy, {"sip.version": FIXED, "sip.ring": 1})
@@ -242,7 +242,7 @@ class RandomHistory:
             partial(edit, "codecs", staged=False),
             partial(users.create_job, zone, strategy(budget=2)),
         ]
-        for action in world.chance.sample(actions, len(actions)):
+        for action in world.rng.sample(actions, len(actions)):
             action()
         if zone != ROOT and world.happens(0.3):
             rollouts.partition(zone)
@@ -381,7 +381,7 @@ class RandomHistory:
         """Performs one random action."""
         pick, users, policy = self._pick, self._users, self._pick(self._policies)
         node = pick(list(self._rollouts.nodes.values()))
-        changes = {key: pick((*self._values, None)) for key in self._world.chance.sample(KEYS, pick((1, 1, 2)))}
+        changes = {key: pick((*self._values, None)) for key in self._world.rng.sample(KEYS, pick((1, 1, 2)))}
         application = {f"{APPLICATION}.version": pick((REMOVED, REMOVED, pick(self._values), None))}
         actions: tuple[tuple[int, Callable[[], object]], ...] = (
             (6, lambda: users.edit(policy, changes)),
@@ -402,7 +402,7 @@ class RandomHistory:
             (3, lambda: self._restrict(node)),
         )
         weights, calls = zip(*actions, strict=True)
-        self._world.chance.choices(calls, weights)[0]()
+        self._world.rng.choices(calls, weights)[0]()
         if self._world.happens(0.6):
             users.control(policy, "approve")
 
@@ -458,7 +458,7 @@ class RandomHistory:
             "enforced": world.happens(0.2),
             "staged": world.happens(0.7),
         }
-        return dict(world.chance.sample(list(settings.items()), world.between(0, 3)))
+        return dict(world.rng.sample(list(settings.items()), world.between(0, 3)))
 
 
 def _fixes(spec: Spec) -> Changes:

@@ -467,7 +467,7 @@ class Users:
             if (controller.domain == at if at else leader.state.authority.is_master_of_record(controller.name, domain))
         ]
         if leaders:
-            self._world.chance.choice(leaders).submit(decide, done)
+            self._world.rng.choice(leaders).submit(decide, done)
         else:
             done(None, NotFound(f"{domain} has no master-of-record"))
 

@@ -61,9 +61,9 @@ class Thief:
         world = self._world
         if world.happens(NEW_IDENTITY):
             self._change_identity()
-        for attack in world.chance.sample(self._attacks, 2):
+        for attack in world.rng.sample(self._attacks, 2):
             self._host.process.submit(attack, lambda *_: None)
-        world.after(25, self._visit, target or world.chance.choice(self.neighbors))
+        world.after(25, self._visit, target or world.rng.choice(self.neighbors))
 
     def _visit(self, target: Controller) -> None:
         peer, figures = target.leader, self._fleet.history.figures
@@ -75,7 +75,7 @@ class Thief:
         deliver(peer, alters_runs=self._world.happens(ALTERING))
 
     def _change_identity(self) -> None:
-        host, stolen, rng = self._host, self._stolen_incarnation, self._world.chance
+        host, stolen, rng = self._host, self._stolen_incarnation, self._world.rng
         host.key = rng.choice(host.signers)
         host.incarnation = rng.choice(
             [
@@ -94,15 +94,15 @@ class Thief:
         self._world.trace(f"{write.principal} writes {key} as {write.dot} {options}")
 
     def _write_policy(self, proposal: Proposal, domain: str = "", **options: Any) -> None:
-        key = Key(domain or self._world.chance.choice(self._insiders).domain, POLICY, aspects.POLICY)
+        key = Key(domain or self._world.rng.choice(self._insiders).domain, POLICY, aspects.POLICY)
         self._write(proposal, key, policy_pb2.PolicySpec(version="stolen"), **options)
 
     def _write_outside(self, proposal: Proposal) -> None:
-        self._write_policy(proposal, self._world.chance.choice(self._outsiders).domain)
+        self._write_policy(proposal, self._world.rng.choice(self._outsiders).domain)
 
     def _cite_future(self, proposal: Proposal) -> None:
         """Claims to supersede writes that a controller has yet to make, or that the thief has not seen."""
-        rng = self._world.chance
+        rng = self._world.rng
         domain, cited = rng.choice(self._insiders).domain, rng.choice(self._fleet.controllers)
         origin = Origin(cited.name, cited.incarnation)
         received = proposal.state.received(StreamId(domain, origin, aspects.POLICY.lane))
@@ -118,7 +118,7 @@ class Thief:
 
     def _claim_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.PLACEMENT)
-        placement = facts_pb2.Placement(domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH)))
+        placement = facts_pb2.Placement(domain=key.domain, epoch=self._world.rng.choice((FAR_AHEAD, LAST_EPOCH)))
         if (move := key.read(proposal)) and self._world.happens(0.5):
             placement.moved_from_domain, placement.chain_id = move.domain, move.chain_id
         self._write(proposal, key, placement)
@@ -128,7 +128,7 @@ class Thief:
         name, signer = self._host.name, signer_of("thief")
         grant = facts_pb2.KeyGrant(
             controller=name,
-            domain=self._world.chance.choice(self._insiders[1:]).domain,
+            domain=self._world.rng.choice(self._insiders[1:]).domain,
             key_id=signer.key_id,
             public_key=signer.public_key,
             first_incarnation=get_generation(LAST_INCARNATION),
@@ -136,7 +136,7 @@ class Thief:
         self._write(proposal, Key(grant.domain, f"controllers/{name}", aspects.KEY_GRANT), grant)
 
     def _exclude_descendant(self, proposal: Proposal) -> None:
-        target = self._world.chance.choice(self._insiders[1:])
+        target = self._world.rng.choice(self._insiders[1:])
         name, domain = target.name, target.domain
         if self._world.happens(0.3):
             revocation = decide_revocation(proposal.state, name, domain, "by the thief", is_recovering=False)

@@ -112,7 +112,7 @@ class StolenHost(Controller):
             event = event_pb2.Event.FromString(run.events[-1])
             event.principal = f"{THIEF}altered"
             placeholders = (PRUNED_EVENT, build_placeholder(run.events[0]))
-            altered.events[0] = self.fleet.world.chance.choice(placeholders)
+            altered.events[0] = self.fleet.world.rng.choice(placeholders)
             altered.events[-1] = event.SerializeToString()
         self.fleet.history.theft.altered_streams.update(runs)
         return list(runs.values())

@@ -64,11 +64,11 @@ MAX_TRIES, RETRY_MS = 200, 100
 def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the theft of one seed, and returns its numbers. Raises `InvariantViolated`."""
     world = World(seed, verbose=verbose)
-    parents, victim = world.chance.choice(THEFTS)
+    parents, victim = world.rng.choice(THEFTS)
     fleet = Fleet(world, parents)
     gc.disable()
     try:
-        _Story(fleet, fleet.controllers[victim]).play()
+        _Story(fleet, fleet.controllers[victim]).run()
     finally:
         gc.enable()
     fleet.history.figures.events = world.events
@@ -88,7 +88,7 @@ class _Story:
         self._node_home = siblings[0].domain if siblings else victim.parent_domain
         self._new_key = signer_of(f"the replacement of {victim.name}")
 
-    def play(self) -> None:
+    def run(self) -> None:
         fleet, world, victim = self._fleet, self._world, self._victim
         fleet.start()
         self._wait_until("the join", self._has_joined)
@@ -161,8 +161,8 @@ class _Story:
 
     def _edit_policy(self) -> None:
         """Some controller overwrites the attacked policy, and may inherit a forged causal context."""
-        domain = self._world.chance.choice(sorted(self._record.subtree))
-        writer = self._world.chance.choice(self._list_path(self._fleet.controller_of_domain[domain]))
+        domain = self._world.rng.choice(sorted(self._record.subtree))
+        writer = self._world.rng.choice(self._list_path(self._fleet.controller_of_domain[domain]))
 
         self._write_policy(writer, domain, str(self._world.now_ms))
 

@@ -140,7 +140,7 @@ class MemoryController:
         self.state = self.replayed()
         self.clock = HybridClock(self.state.clock)
 
-    def go_on_after(self, incarnation: str) -> None:
+    def continue_after_incarnation(self, incarnation: str) -> None:
         """Continues with a later incarnation, which is new unless the log prescribes one."""
         later = self.state.get_own_incarnation()
         if later <= incarnation:
@@ -229,7 +229,9 @@ class MemoryController:
         while key_id := find_key_to_retire(self.state, self.identity, self.signer.key_id, may_lack_events=False):
             self.submit(partial(write_key_retirement, old_key_id=key_id))
 
-    def expel(self, controller: str, positions: Mapping[StreamId, Position] | None = None) -> facts_pb2.StreamSealed:
+    def revoke_controller(
+        self, controller: str, positions: Mapping[StreamId, Position] | None = None
+    ) -> facts_pb2.StreamSealed:
         """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)
@@ -250,7 +252,7 @@ class MemoryController:
         grant = build_key_grant(self.state, controller, domain, public_key, self.now_ms)
         self.submit(lambda p: p.write(domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"))
 
-    def go_on(self) -> None:
+    def start_next_incarnation(self) -> None:
         """Continues with the next incarnation and the present key."""
         incarnation = self.state.get_own_incarnation()
         self.identity = Identity(self.name, self.identity.domain, incarnation)

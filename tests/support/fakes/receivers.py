@@ -33,20 +33,20 @@ class _Receiver:
         raise NotImplementedError
 
     def __enter__(self) -> Self:
-        self.come_back()
+        self.come_online()
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._server is not None:
-            self.go_away()
+            self.go_offline()
 
-    def come_back(self) -> None:
+    def come_online(self) -> None:
         """Accepts connections."""
         self._server = self._new_server()
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.02,))
         self._thread.start()
 
-    def go_away(self) -> None:
+    def go_offline(self) -> None:
         """Refuses connections."""
         assert self._server is not None
         self._server.shutdown()

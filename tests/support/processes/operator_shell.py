@@ -75,6 +75,6 @@ class OperatorShell:
             printed.append(line)
         pytest.fail(f"{commands}\n{''.join(printed)}")
 
-    def play(self, page: str) -> str:
+    def run_guide(self, page: str) -> str:
         """Runs all commands of a page, and returns what they print."""
         return "".join(map(self.run, read_shell_blocks(page)))

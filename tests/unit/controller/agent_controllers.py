@@ -44,7 +44,7 @@ class ControllerDirectory:
         path.mkdir(parents=True, exist_ok=True)
 
     @contextlib.asynccontextmanager
-    async def served(self, replica: str = "r1", *, standby: bool = False) -> AsyncIterator[Controller]:
+    async def serve(self, replica: str = "r1", *, standby: bool = False) -> AsyncIterator[Controller]:
         """Serves a replica. Unless it is a `standby`, it is leader and has its bootstrap record."""
         tls = None
         if self.certificates is not None:

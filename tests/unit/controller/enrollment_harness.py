@@ -69,7 +69,7 @@ class EnrollmentHarness:
         records = [item.write.body() for item in self.replica.state.audits]
         return [record for record in records if record.action == action]
 
-    def refused(self) -> list[str]:
+    def audited_rejections(self) -> list[str]:
         """Returns the reasons of rejected enrollments in the audit log."""
         return [
             item.write.body().reason for item in self.replica.state.audits if "JoinService" in item.write.body().action

@@ -311,7 +311,7 @@ class Controller:
             )
         )
 
-    async def state_authority(self, domain: str) -> None:
+    async def publish_ca(self, domain: str) -> None:
         """Publishes a domain's CA from `certificates`."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
@@ -340,7 +340,7 @@ class Controller:
         records = [item.write.body() for item in self.state.audits]
         return [record for record in records if record.action == action]
 
-    def knows(self, domain: str, policy: str) -> bool:
+    def has_policy(self, domain: str, policy: str) -> bool:
         """Returns whether a policy has arrived here."""
         return f"policies/{policy}" in set(self.state.iter_subjects(domain, "policies"))
 

@@ -152,7 +152,7 @@ class ScriptedChild:
     async def send(self, **frame: Any) -> None:
         await self.call.write(sync_pb2.ConnectRequest(frame=sync_pb2.Frame(**frame)))
 
-    async def greet(self, *, credit_bytes: int = 1 << 20, **fields: Any) -> None:
+    async def handshake(self, *, credit_bytes: int = 1 << 20, **fields: Any) -> None:
         """Sends the handshake."""
         fields = {
             "versions": VERSIONS,
@@ -165,7 +165,7 @@ class ScriptedChild:
 
     async def compare(self, **fields: Any) -> None:
         """Handshake and comparison, as a child without any events."""
-        await self.greet(**fields)
+        await self.handshake(**fields)
         await self.receive("hello")
         await self.send(have_digests=sync_pb2.HaveDigests(last=True))
         await self.receive("have_digests")

@@ -169,7 +169,7 @@ class Neighbours:
                 await self.as_root(domain, "CreatePolicy", **fields)
             ways = [way for zone in zones for way in ((zone, "global"), ("global", zone))]
             await until(
-                lambda probe=probe, ways=ways: all(self.tree[to].knows(of, probe) for of, to in ways),  # type: ignore[misc]
+                lambda probe=probe, ways=ways: all(self.tree[to].has_policy(of, probe) for of, to in ways),  # type: ignore[misc]
                 f"a write over each link: {ways}",
             )
 

@@ -78,7 +78,7 @@ class SessionEnd:
         """The controller's hybrid clock, as a driver gives it."""
         return self.controller.clock.read(self.now_ms)
 
-    def carry_out(self, effects: Iterable[Effect]) -> None:
+    def execute_effects(self, effects: Iterable[Effect]) -> None:
         """Carries out effects, as a driver does."""
         for effect in effects:
             if isinstance(effect, Send):
@@ -88,7 +88,7 @@ class SessionEnd:
                 first = effect.first_offset
                 end = min(first + self.commits_a_reading, len(self.controller.commits))
                 commits = [self.controller.read(offset) for offset in range(first, end)]
-                self.carry_out(self.session.on_log_read(commits, self.now_ms))
+                self.execute_effects(self.session.on_log_read(commits, self.now_ms))
             elif isinstance(effect, Ingest):
                 if self.holds_ingests:
                     self.held.append(effect)
@@ -116,14 +116,14 @@ class SessionEnd:
         assert self._comparing is not None
         outcome = continue_fork_search(self._comparing, self.controller.read, answer)
         if isinstance(outcome, sync_pb2.FindFork):
-            self.carry_out([Send(sync_pb2.Frame(find_fork=outcome))])
+            self.execute_effects([Send(sync_pb2.Frame(find_fork=outcome))])
         elif isinstance(outcome, sync_pb2.ShowRun):
-            self.carry_out([Send(sync_pb2.Frame(show_run=outcome))])
+            self.execute_effects([Send(sync_pb2.Frame(show_run=outcome))])
         elif isinstance(outcome, event_pb2.Run):
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
         elif outcome == fork_search.ForkResult(withheld=outcome.withheld):
             self.session.withhold(outcome.withheld)
-            self.carry_out(self.session.on_compared(self.now_ms, self.clock))
+            self.execute_effects(self.session.on_compared(self.now_ms, self.clock))
         else:
             self.comparison = outcome
 
@@ -131,14 +131,14 @@ class SessionEnd:
         if frame.HasField("find_fork"):
             answer = fork_search.answer_find_fork(self.controller.state, frame.find_fork)
             found = continue_fork_search(answer, self.controller.read)
-            self.carry_out([Send(sync_pb2.Frame(fork_found=found))])
+            self.execute_effects([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_run"):
             shown = continue_fork_search(
                 fork_search.answer_show_run(self.controller.state, frame.show_run), self.controller.read
             )
-            self.carry_out([Send(sync_pb2.Frame(run_shown=shown))])
+            self.execute_effects([Send(sync_pb2.Frame(run_shown=shown))])
         elif frame.HasField("run_shown"):
             self._compare(frame.run_shown)
         else:
@@ -155,22 +155,22 @@ class SessionEnd:
             if receipt is Receipt.KEY_AWAITED:
                 self.session.await_key(run.seal.key_id)
         streams = [stream_from_message(run.stream) for run in effect.runs]
-        self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))
+        self.execute_effects(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()
 
     def wake(self) -> None:
         """Notifies the session that the log may have new events."""
-        self.carry_out(self.session.on_commit(self.now_ms, tree_changed=True))
-        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
+        self.execute_effects(self.session.on_commit(self.now_ms, tree_changed=True))
+        self.execute_effects(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def take(self, frame: sync_pb2.Frame) -> None:
         """Delivers a frame to the session."""
-        self.carry_out(self.session.on_frame(frame, self.now_ms, self.clock))
-        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
+        self.execute_effects(self.session.on_frame(frame, self.now_ms, self.clock))
+        self.execute_effects(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def tick(self) -> None:
         """Ticks the session with the current time."""
-        self.carry_out(self.session.tick(self.now_ms, self.clock))
+        self.execute_effects(self.session.tick(self.now_ms, self.clock))
 
     def kinds_sent(self) -> list[str]:
         """Kinds of the frames sent, in order."""
@@ -204,7 +204,7 @@ def open_session(
     child_end = SessionEnd(child, parent, PeerRole.PARENT, **(child_settings or {}))
     parent_end = SessionEnd(parent, child, PeerRole.CHILD, **(parent_settings or {}))
     for side in (child_end, parent_end):
-        side.carry_out(side.session.on_open(side.now_ms, side.clock))
+        side.execute_effects(side.session.on_open(side.now_ms, side.clock))
     return child_end, parent_end
 
 

@@ -23,13 +23,13 @@ class End(SessionEnd):
 
     commits_a_reading = 1000
 
-    def carry_out(self, effects: Iterable[Effect]) -> None:
+    def execute_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 self.sent.append(effect.frame)
                 self.session.transport.put(effect.frame, is_backlog=effect.is_backlog)
             else:
-                super().carry_out([effect])
+                super().execute_effects([effect])
 
 
 class SlowLink:
@@ -64,7 +64,7 @@ class SlowLink:
         self._allowance = [0.0, 0.0]
         self.sessions += 1
         for end in (self.below, self.above):
-            end.carry_out(end.session.on_open(end.now_ms, end.clock))
+            end.execute_effects(end.session.on_open(end.now_ms, end.clock))
 
     def run(self, for_s: float) -> None:
         """Advances time."""

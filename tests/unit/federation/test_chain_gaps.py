@@ -40,7 +40,7 @@ def verify(child: MemoryController, parent: MemoryController, verification: Peer
     child_end = SessionEnd(child, parent, PeerRole.PARENT, lambda _: verification)
     parent_end = SessionEnd(parent, child, PeerRole.CHILD, lambda _: at_parent)
     for side in (child_end, parent_end):
-        side.carry_out(side.session.on_open(side.now_ms, side.clock))
+        side.execute_effects(side.session.on_open(side.now_ms, side.clock))
     exchange_frames(child_end, parent_end)
     return child_end
 
@@ -59,7 +59,7 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
     else:
         stolen, victim, parent = tree.zone, tree.region, root
     forge(stolen, root, victim)
-    root.expel(stolen.name)
+    root.revoke_controller(stolen.name)
     for controller in {parent, victim} - {root}:
         for run in (run for commit in root.commits for run in commit.runs):
             controller.receive(root.name, run)
@@ -83,7 +83,7 @@ def test_a_mismatch_without_a_fork_drops_nothing() -> None:
     root, region = tree.root, tree.region
     forge(tree.zone, tree.observer(), region)
     root.receive_from(region)
-    root.expel(tree.zone.name)
+    root.revoke_controller(tree.zone.name)
     region.receive_from(root)
     verification = new_verification(region)
     verification.verdicts[SECTION] = Verdict(1, MISMATCH_KIND_VALUES)

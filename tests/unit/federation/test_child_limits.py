@@ -147,7 +147,7 @@ def test_child_sends_deferred_events_when_its_limit_allows(
     exchange_frames(child_end, parent_end)
     until_ms = child_end.session.throttles[0].until_ms
     root.now_ms = region.now_ms = until_ms
-    parent_end.carry_out(parent_end.session.on_ingested((), 0, root.now_ms))
+    parent_end.execute_effects(parent_end.session.on_ingested((), 0, root.now_ms))
     exchange_frames(child_end, parent_end)
     assert count_received(root, Lane.STATE) == 8
     assert child_end.session.is_in_sync
@@ -179,7 +179,7 @@ def test_limits_are_enforced_on_a_child_that_ignores_them(
     for _ in range(3):
         write_nodes(region, 2)
         child_end.session.throttles = ()
-        child_end.carry_out(child_end.session.on_commit(region.now_ms))
+        child_end.execute_effects(child_end.session.on_commit(region.now_ms))
         for frame in list(child_end.outgoing):
             parent_end.take(type(child_end.sent[0]).FromString(frame))
         child_end.outgoing.clear()

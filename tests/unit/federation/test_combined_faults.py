@@ -30,11 +30,11 @@ def scope_of(at: MemoryController, role: PeerRole, peer: MemoryController) -> Li
 
 def replace_region_key(tree: CompromisedTree) -> None:
     signer = Ed25519Signer.generate()
-    tree.root.expel(tree.region.name)
+    tree.root.revoke_controller(tree.region.name)
     tree.root.grant_key(tree.region.name, signer.public_key)
     tree.region.receive_from(tree.root)
     tree.region.signer = signer
-    tree.region.go_on()
+    tree.region.start_next_incarnation()
 
 
 def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(tree: CompromisedTree) -> None:
@@ -47,14 +47,14 @@ def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(
     region.identity, region.signer = identity, signer
 
     assert region.submit(lambda p: p.receive(tree.zone.name, run)) is Receipt.KEY_AWAITED
-    region.go_on_after(run.stream.incarnation)
+    region.continue_after_incarnation(run.stream.incarnation)
     with pytest.raises(SigningKeyNotActive):
         region.write_policy(ZONE, "signed with the revoked key")
 
 
 def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: CompromisedTree) -> None:
     tree.root.receive_from(tree.region)
-    tree.region.go_on_after("1")
+    tree.region.continue_after_incarnation("1")
     tree.region.submit(recovery.record_restore)
 
     replace_region_key(tree)
@@ -72,7 +72,7 @@ def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_o
     tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))
     assert not tracker.needs_new_comparison(tree_changed=True)
 
-    region.expel(zone.name, {stream: (zone.state.received(stream), zone.state.chain_hash(stream))})
+    region.revoke_controller(zone.name, {stream: (zone.state.received(stream), zone.state.chain_hash(stream))})
 
     assert tracker.needs_new_comparison(tree_changed=True)
 
@@ -121,7 +121,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: CompromisedTre
     root.write_policy(ROOT, "v1")
     [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
     stream, future = (StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(stamp=write.stamp + (1 << 40)))
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
 
     root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))
 
@@ -129,7 +129,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: CompromisedTre
 
 
 def test_no_cap_is_written_in_a_domain_whose_declaration_is_void(tree: CompromisedTree) -> None:
-    tree.root.expel(tree.region.name, {})
+    tree.root.revoke_controller(tree.region.name, {})
     replace_region_key(tree)
     region = tree.region
 

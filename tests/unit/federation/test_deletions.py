@@ -129,7 +129,7 @@ def test_voiding_a_forged_deletion_restores_the_update_that_it_hid(pair: Pair) -
     meet(root, zone)
     assert [sibling.body().exists for sibling in root.state.siblings(EXISTENCE)] == [False]
 
-    root.expel(zone.name, positions)
+    root.revoke_controller(zone.name, positions)
 
     assert [sibling.body().exists for sibling in root.state.siblings(EXISTENCE)] == [True]
     assert root.state.siblings(Key(ZONE, update.subject, update.aspect)) == (update,)

@@ -75,7 +75,7 @@ def reconcile(controller: MemoryController) -> None:
 
 def restore(controller: MemoryController, backup: int) -> None:
     controller.set_back(backup)
-    controller.go_on_after(controller.identity.incarnation)
+    controller.continue_after_incarnation(controller.identity.incarnation)
     reconcile(controller)
 
 
@@ -93,7 +93,7 @@ def test_a_revocation_voids_only_the_events_from_a_forged_context_on(tree: Compr
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream_of(tree.zone)].waiting_reason == CONTEXT_UNKNOWN
 
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     tree.root.receive_from(tree.region)
 
     assert winning_version(tree.root.state) == winning_version(tree.region.state) == "honest"
@@ -115,7 +115,7 @@ def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(
     if outcome == "is lost":
         restore(region, backup)
     if outcome == "is void":
-        root.expel(region.name)
+        root.revoke_controller(region.name)
     else:
         root.receive_from(region)
 
@@ -141,7 +141,7 @@ def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree:
     tree.zone.receive_from(tree.region)
     tree.zone.write_policy(ZONE, "honest")
 
-    tree.root.expel(tree.region.name)
+    tree.root.revoke_controller(tree.region.name)
     tree.root.receive(tree.region.name, tree.zone.commits[-1].runs[0])
 
     assert winning_version(tree.root.state) == "honest"
@@ -180,7 +180,7 @@ def forge(tree: CompromisedTree, context: tuple[Dot, ...]) -> None:
 
 def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tree: CompromisedTree) -> None:
     forge(tree, future_of(tree.zone))
-    tree.root.expel(tree.region.name)
+    tree.root.revoke_controller(tree.region.name)
     sync(tree)
 
     for _ in range(3):
@@ -200,7 +200,7 @@ def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(tree: Comp
     write = tree.zone.write_policy(ZONE, "zone")
     tree.zone.submit(lambda p: p.write(ZONE, "policies/other", POLICY.aspect, PolicySpec(), principal=""))
     forge(tree, (Dot(write.origin, write.sequence + lead),))
-    tree.root.expel(tree.region.name)
+    tree.root.revoke_controller(tree.region.name)
     tree.root.write_policy(ZONE, "root")
 
     sync(tree)
@@ -253,7 +253,7 @@ def test_an_incomplete_context_gives_the_same_values_in_any_order(
     context: tuple[Dot, ...] = ()
     runs = []
     for number in range(3):
-        tree.zone.go_on_after(tree.zone.identity.incarnation)
+        tree.zone.continue_after_incarnation(tree.zone.identity.incarnation)
         context = (tree.zone.write_policy(ZONE, str(number), context=context).dot,)
         runs.append(tree.zone.commits[-1].runs[0])
 
@@ -338,7 +338,7 @@ def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
     tree.root.receive_from(region)
     region.signer = replace(tree.root, region)
     region.receive_from(tree.root)
-    region.go_on()
+    region.start_next_incarnation()
 
     restore(region, len(region.commits))
 
@@ -382,9 +382,9 @@ def test_a_slow_clock_does_not_revoke_a_replacement(
     restore(region, backup)
     zone.signer = replace(region, zone, is_recovering=True)
     zone.receive_from(region)
-    zone.go_on()
+    zone.start_next_incarnation()
     if is_stolen_again:
-        region.expel(zone.name)
+        region.revoke_controller(zone.name)
 
     for run in lost_runs:
         region.receive(tree.root.name, run)
@@ -394,7 +394,7 @@ def test_a_slow_clock_does_not_revoke_a_replacement(
     if not is_stolen_again:
         assert all(is_revoked(region, zone, key) for key in stolen)
         zone.receive_from(region)
-        zone.go_on()
+        zone.start_next_incarnation()
         zone.write_policy(ZONE, "rebuilt")
         region.receive_from(zone)
         assert winning_version(region.state) == "rebuilt"
@@ -411,7 +411,7 @@ def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Compromised
     if case == "after the cut":
         parent.submit(confirm_membership)
     child.receive_from(parent)
-    child.go_on()
+    child.start_next_incarnation()
     child.write_policy(key.domain, "rebuilt")
     parent.receive_from(child)
 
@@ -439,7 +439,7 @@ def test_a_cut_after_a_second_restore_spares_the_replacement(tree: CompromisedTr
 def test_an_ancestors_concurrent_replacement_needs_a_revocation_of_its_own(tree: CompromisedTree) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     restore(region, len(region.commits))
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
     # The logs would be the same if this had happened first, and the region's clock were two hours slow.
     root.now_ms += HOUR_MS
     key = replace(root, zone)
@@ -447,6 +447,6 @@ def test_an_ancestors_concurrent_replacement_needs_a_revocation_of_its_own(tree:
     reconcile(region)
     assert not is_revoked(region, zone, key)
 
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
 
     assert is_revoked(region, zone, key)

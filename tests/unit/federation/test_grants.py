@@ -37,7 +37,7 @@ def zone(root: MemoryController) -> MemoryController:
     """A child that the root has lost in a restore."""
     child = child_controller(root, "zone-control", "zone")
     root.set_back(1)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     return child
 
 
@@ -114,6 +114,6 @@ def test_a_grant_does_not_take_over_a_reused_id(
 def test_the_grant_of_a_revoked_key_is_not_admitted(root: MemoryController) -> None:
     zone = child_controller(root, "zone-control", "zone")
     grant = verify_grant(root.state, ROOT, grant_of(zone, root))
-    root.expel(zone.name)
+    root.revoke_controller(zone.name)
     with pytest.raises(GrantRejected, match="revoked"):
         root.submit(lambda proposal: admit(proposal, grant))

@@ -52,7 +52,7 @@ def test_numbers_do_not_wrap_around() -> None:
 
 
 def test_restored_parent_does_not_grant_a_generation_again(root: MemoryController, region: MemoryController) -> None:
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     backup, generations = len(root.commits), set()
 
     for _ in range(2):
@@ -66,7 +66,7 @@ def test_restored_parent_does_not_grant_a_generation_again(root: MemoryControlle
 def test_restore_while_waiting_for_a_key_is_recorded_in_the_new_generation(
     root: MemoryController, region: MemoryController
 ) -> None:
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     region.receive_from(root)
     restored = choose_restored_incarnation(region.state.get_own_incarnation(), START_MS, b"")
     root.grant_key(region.name, Ed25519Signer.generate().public_key)

@@ -196,7 +196,7 @@ def test_a_revocation_covers_an_unused_grant(root: MemoryController, region: Mem
     region.signer = Ed25519Signer.generate()
     root.grant_next_key(region, region.signer)
     region.receive_from(root)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     with pytest.raises(WrongState, match="must be replaced"):
         root.grant_next_key(region, Ed25519Signer.generate())
     root.grant_key(region.name, Ed25519Signer.generate().public_key)
@@ -220,7 +220,7 @@ def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
 ) -> None:
     region.write_policy("region-a", "v1")
     run = forge_batch(region, region.signer, "forged")
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.change_key(root)
     root.receive_from(region)
     assert receipt(root, run) is Receipt.QUARANTINED
@@ -289,7 +289,7 @@ def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     lost = own_runs(region)[-1]
     root.receive_from(region)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.now_ms += RETURN_PERIOD_MS
     region.change_key(root)
 
@@ -336,7 +336,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
     [first_retirement] = own_runs(region)
     region.set_back(backup)
     region.signer = old_key
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.write_policy("region-a", "restored")
     restored = own_runs(region)[-1]
     region.change_key(root)
@@ -345,7 +345,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
 
     region.receive(root.name, first_retirement)
     assert needs_new_incarnation(region.state, region.identity)
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     region.retire_keys()
     for run in own_runs(region):
         if run.stream.incarnation == region.identity.incarnation:
@@ -366,7 +366,7 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     region.start_incarnation("1-2")
     region.change_key(root)
     region.now_ms += RETURN_PERIOD_MS
-    region.go_on_after("1-2")
+    region.continue_after_incarnation("1-2")
 
     assert receipt(region, run) is Receipt.QUARANTINED
 
@@ -379,7 +379,7 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     region.change_key(root)
     lost = own_runs(region)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.receive_from(root)
     region.retire_keys()
     root.receive_from(region)
@@ -401,7 +401,7 @@ def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
     root.receive_from(region)
     last = own_runs(region)[-1]
 
-    root.expel(region.name, {stream_from_message(last.stream): (last.seal.sequence, bytes(32))})
+    root.revoke_controller(region.name, {stream_from_message(last.stream): (last.seal.sequence, bytes(32))})
 
     assert root.replayed().winner(POLICY) is None
 
@@ -410,7 +410,7 @@ def test_a_child_cannot_return_audit_entries_under_a_retired_key(
     root: MemoryController, region: MemoryController
 ) -> None:
     origin, key_id = region.identity.origin, region.signer.key_id
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.change_key(root)
 
     for lane in (Lane.CONTROL, Lane.AUDIT):

@@ -51,7 +51,7 @@ def repair_and_reconnect(side: SessionEnd, other: SessionEnd) -> tuple[SessionEn
     found, controller = side.comparison, side.controller
     assert found is not None
     controller.submit(lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset))
-    controller.go_on_after(controller.identity.incarnation)
+    controller.continue_after_incarnation(controller.identity.incarnation)
     if side.session.peer_role.value == "parent":
         return connect_and_sync(controller, other.controller)
     child_end, parent_end = connect_and_sync(other.controller, controller)
@@ -71,7 +71,7 @@ def test_lost_events_are_recovered(root: MemoryController, region: MemoryControl
     assert side.comparison.lost_incarnation == "1"
     assert side.live == 0
 
-    controller.go_on_after("1")
+    controller.continue_after_incarnation("1")
     sides = open_session(region, root)
     side = sides[0] if controller is region else sides[1]
     side.holds_ingests = True
@@ -98,7 +98,7 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     connect_and_sync(region, root)
     controller.set_back(end)
     forget(controller, "w1", "w2", "w3")
-    controller.go_on_after("1")
+    controller.continue_after_incarnation("1")
     child_end, parent_end = connect_and_sync(region, root)
     side, other = (child_end, parent_end) if controller is region else (parent_end, child_end)
     assert side.comparison is not None
@@ -124,7 +124,7 @@ def test_events_from_a_newer_release_are_reappended(
     key = Key(region.identity.domain, "novelties/n1", ASPECTS["unknown_control"])
     body = policy_pb2.PolicySpec(version="novel")
     region.submit(lambda p: p.write(*key, body, principal="user:test"))
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     repair_and_reconnect(*connect_and_sync(region, root))
     for controller in (region, root):
         (held,) = controller.state.siblings(key)
@@ -137,7 +137,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
     connect_and_sync(region, root)
     region.set_back(end + 217)
     forget(region, *(f"w{n}" for n in range(40)))
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     child_end, _ = connect_and_sync(region, root)
     assert child_end.comparison is not None
     assert kept_sequences(child_end.comparison.local_truncations) == {stream_of(region): 217}
@@ -163,7 +163,7 @@ def give_up_a_version(
     region.set_back(end)
     forget(region, "w1", "w2", "w3")
     connect_and_sync(region, root)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     repair_and_reconnect(*reversed(connect_and_sync(zone, region)))
     assert policy_versions(region, "region-a") == {"v2", "w3"}
 
@@ -173,7 +173,7 @@ def give_up_a_version(
     fork = found.local_truncations[stream].sequence
     adopted_offset = found.adopted_offset if is_pinned else None
     region.submit(lambda p: truncate(p, found.local_truncations, root.name, adopted_offset))
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     assert (region.state.received(stream) > fork) == is_pinned
     return stream, fork
 
@@ -295,7 +295,7 @@ def write_two_versions(region: MemoryController, root: MemoryController) -> None
     region.set_back(end)
     region.now_ms += 1_000
     forget(region, "w1")
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
 
 
 def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
@@ -325,7 +325,7 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(root: MemoryControl
         truncate(proposal, found.local_truncations, root.name, found.adopted_offset)
 
     region.submit(write_and_truncate)
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     region.submit(reappend_masked)
     connect_and_sync(region, root)
     assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
@@ -340,7 +340,7 @@ def set_back_and_repaired(region: MemoryController, root: MemoryController) -> N
     connect_and_sync(region, root)
     region.set_back(end)
     region.write_policy("region-a", "w1", subject="policies/p2")
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
 
 
 def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
@@ -351,7 +351,7 @@ def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
     connect_and_sync(region, root)
     region.set_back(end)
     forget(region, "w1")
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     repair_and_reconnect(*connect_and_sync(region, root))
     assert policy_versions(region, "region-a") == {"v1", "w1"}
     region.write_policy("region-a", "x1")
@@ -399,7 +399,7 @@ def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     child_end, parent_end = connect_and_sync(zone, region)
     repair_and_reconnect(parent_end, child_end)
     connect_and_sync(region, root)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     child_end, parent_end = connect_and_sync(region, root)
     repair_and_reconnect(parent_end, child_end)
     root.submit(reappend_masked)
@@ -419,7 +419,7 @@ def test_a_second_truncation_keeps_the_events_that_await_reappending(
 
     region.submit(lambda p: truncate(p, {stream: first_seal}, root.name))
     region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, root.name))
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
 
     assert set(region.state.iter_subjects("region-a", "policies")) == {"policies/other", "policies/p1"}
     assert not region.replayed().reappend_queue

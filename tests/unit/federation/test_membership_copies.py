@@ -33,7 +33,7 @@ def restore(at: MemoryController, offset: int) -> None:
     """Restores a controller, and refills it with what any child has: the streams of its own domain."""
     runs = [run for commit in at.commits[offset:] for run in commit.runs]
     at.set_back(offset)
-    at.go_on_after(at.identity.incarnation)
+    at.continue_after_incarnation(at.identity.incarnation)
     for run in runs:
         if run.stream.domain == at.identity.domain:
             at.receive("sibling-control", run)
@@ -219,7 +219,7 @@ def test_invalidated_decision_is_not_reinstated(root: MemoryController) -> None:
     reconcile(zone)
     assert "site" in zone.state.authority.retired
 
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     zone.receive_from(root)
     reconcile(zone)
 
@@ -239,7 +239,7 @@ def test_a_decision_in_a_thiefs_fork_is_not_reinstated(root: MemoryController) -
     genuine = revoke(region, "genuine")
     [run] = region.commits[-1].runs
     root.receive_from(region)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     metro.receive(region.name, root.commits[-1].runs[0])
     offset = metro.submit(lambda p: adopt(p, run, region.name))
     streams = {stream_from_message(run.stream): event_pb2.Seal()}

@@ -77,7 +77,7 @@ def test_restored_coordinator_copies_only_a_former_parents_original_writes(
     root.submit(lambda p: moves.close_writers(p, site.move, [region.name]))
     closing_runs = root.commits[-1].runs
     root.set_back(root_backup)
-    root.go_on_after(root.identity.incarnation)
+    root.continue_after_incarnation(root.identity.incarnation)
     root.write_policy(ROOT, "written after the restore")
     for run in closing_runs:
         root.receive("new-control", run)

@@ -130,7 +130,7 @@ def test_collision_outcome_survives_data_loss_at_the_ancestor(
         declare_staging(region)
         sync(region, root)
     root.set_back(before)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     sync(b, root)
     sync(a, root)
     assert policy_versions(root, "staging") == {"of a-control"}

@@ -24,7 +24,7 @@ REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 def report(child_end: SessionEnd, parent_end: SessionEnd) -> None:
     state = node_pb2.ActualState(components=running_app(f"1.{len(child_end.controller.commits)}"))
     child_end.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
-    child_end.carry_out(child_end.session.on_commit(child_end.now_ms, is_routine=True))
+    child_end.execute_effects(child_end.session.on_commit(child_end.now_ms, is_routine=True))
     exchange_frames(child_end, parent_end)
 
 
@@ -87,7 +87,7 @@ def test_large_batch_with_control_events_is_sent_without_waiting_for_acknowledge
     region.submit(lambda p: p.write(DOMAIN, "commands/c1", COMMAND, command, principal="user:a"))
     write_node(region, DOMAIN, size=2 * SHARED_BYTES)
 
-    child_end.carry_out(child_end.session.on_commit(child_end.now_ms, is_routine=is_routine))
+    child_end.execute_effects(child_end.session.on_commit(child_end.now_ms, is_routine=is_routine))
 
     assert child_end.kinds_sent() == ["runs"] * frames
     assert [Lane(run.stream.lane) for run in child_end.runs_sent()] == [Lane.CONTROL, Lane.STATE]

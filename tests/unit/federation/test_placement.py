@@ -414,7 +414,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     if is_reconfigured:
         set_version(fleet.old, "forged")
     root.set_back(backup)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     root.receive_from(fleet.old)
     root.receive(fleet.old.name, departure)
 
@@ -473,7 +473,7 @@ def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...
     fleet.move()
     runs = [run for run in root.commits[-1].runs if run.stream.domain in recovered]
     root.set_back(backup)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     for run in runs:
         root.receive("a peer", run)
 

@@ -25,12 +25,12 @@ from tests.unit.federation.session_wire import connect_and_sync, policy_versions
 def replace(root: MemoryController, stolen: MemoryController) -> MemoryController:
     """Returns a new host that has received only the root's own events."""
     new_host = MemoryController(stolen.name, stolen.identity.domain, root.root_signer)
-    root.expel(stolen.name)
+    root.revoke_controller(stolen.name)
     root.grant_key(stolen.name, new_host.signer.public_key)
     for run in (run for commit in root.commits for run in commit.runs):
         if run.stream.controller == root.name:
             new_host.receive(root.name, run)
-    new_host.go_on()
+    new_host.start_next_incarnation()
     return new_host
 
 

@@ -49,7 +49,7 @@ def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: C
     tree.region.receive_from(tree.zone)
     assert winning_version(tree.region.state) == "evil"
 
-    tree.region.expel(tree.zone.name, {stream_of(tree.zone): position})
+    tree.region.revoke_controller(tree.zone.name, {stream_of(tree.zone): position})
 
     assert winning_version(tree.region.state) == "honest"
     stream_state = tree.region.state.streams[stream_of(tree.zone)]
@@ -57,7 +57,7 @@ def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: C
 
 
 def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: CompromisedTree) -> None:
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
     [run] = runs_of(tree.zone)
     assert receive_batch(tree.region, run) is Receipt.QUARANTINED
@@ -68,7 +68,7 @@ def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(
     tree.zone.write_policy(ZONE, "evil")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
 
     tree.root.receive_from(tree.region)
     tree.zone.receive_from(tree.region)
@@ -86,7 +86,7 @@ def test_lowest_position_of_several_revocations_applies(tree: CompromisedTree) -
     chain = chain_start(stream_of(tree.zone))
     chains = [chain := extend_chain(chain, run.events) for run in runs_of(tree.zone)]
     for last, by in ((3, tree.region), (1, tree.root), (2, tree.region)):
-        by.expel(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
+        by.revoke_controller(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
     tree.root.receive_from(tree.region)
     tree.region.receive_from(tree.root)
     assert winning_version(tree.root.state) == winning_version(tree.region.state) == "v0"
@@ -101,7 +101,7 @@ def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: Compr
     key = Key("evil", "policies/p2", POLICY)
     assert winning_version(tree.region.state, key) == "evil"
 
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
 
     assert winning_version(tree.region.state, key) == ""
     assert "evil" not in tree.region.state.authority.records
@@ -115,7 +115,7 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Compr
     tree.region.receive_from(tree.zone)
     before = tree.root.state.streams[StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)]
     position = (before.received, before.chain_hash)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.root.receive_from(tree.region)
     assert winning_version(tree.root.state) == ""
     others = {
@@ -125,7 +125,7 @@ def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Compr
     }
     zone_control = StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
 
-    tree.root.expel(tree.region.name, {**others, zone_control: position})
+    tree.root.revoke_controller(tree.region.name, {**others, zone_control: position})
 
     assert winning_version(tree.root.state) == "v1"
     assert state_contents(tree.root.replayed()) == state_contents(tree.root.state)
@@ -156,7 +156,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Compromis
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
 
     for run in (run for commit in tree.region.commits for run in commit.runs):
         observer.submit(partial(Proposal.receive, peer=tree.region.name, run=run))
@@ -180,7 +180,7 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: CompromisedTree) -> Non
     )
     assert receive_batch(tree.region, fork, tree.root.name) is Receipt.GAP
 
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
 
     assert receive_batch(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
     assert receive_batch(tree.region, fork, tree.zone.name) is Receipt.QUARANTINED
@@ -229,18 +229,18 @@ def test_revocation_from_downstream_is_rejected(
 def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.zone.receive_from(tree.region)
     with pytest.raises(SigningKeyNotActive, match="revoked"):
         tree.zone.write_policy(ZONE, "again")
     stolen, tree.zone.signer = tree.zone.signer, Ed25519Signer.generate()
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     with pytest.raises(SigningKeyNotActive):
         tree.zone.write_policy(ZONE, "not yet")
 
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive_from(tree.zone)
     tree.root.receive_from(tree.region)
@@ -271,7 +271,7 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tre
     observer.receive(thief.name, thief.commits[-1].runs[0])
     observer.receive_from(tree.region)
 
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     observer.receive_from(tree.region)
 
     assert winning_version(observer.state) == ""
@@ -279,15 +279,15 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tre
 
 
 def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: CompromisedTree) -> None:
-    tree.zone.go_on_after("1")
+    tree.zone.continue_after_incarnation("1")
     tree.zone.write_policy(ZONE, "restored")
     tree.zone.signer = Ed25519Signer.generate()
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
     assert winning_version(tree.zone.state) == ""
 
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive(tree.zone.name, tree.zone.commits[-1].runs[0])
     assert winning_version(tree.region.state) == "healed"
@@ -296,18 +296,18 @@ def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Com
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: CompromisedTree, is_restored: bool) -> None:
     if is_restored:
-        tree.zone.go_on_after("1")
+        tree.zone.continue_after_incarnation("1")
     tree.zone.change_key(tree.region)
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     tree.zone.receive_from(tree.region)
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
 
 
 def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: CompromisedTree) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
-    region.go_on_after("1")
-    sealed = region.expel(tree.zone.name)
+    region.continue_after_incarnation("1")
+    sealed = region.revoke_controller(tree.zone.name)
     region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, tree.root.name))
     assert region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name) == sealed.incarnation
 
@@ -352,12 +352,12 @@ def history(rng: random.Random) -> CompromisedTree:
     for _ in range(rng.randrange(3)):
         write(zone, ZONE)
         write(branch, "branch")
-    region.expel(zone.name, positions)
+    region.revoke_controller(zone.name, positions)
     zone.receive_from(region)
     zone.signer = Ed25519Signer.generate()
     region.grant_key(zone.name, zone.signer.public_key)
     zone.receive_from(region)
-    zone.go_on()
+    zone.start_next_incarnation()
     write(zone, ZONE)
     if rng.random() < 0.4:
         root.receive_from(region)
@@ -367,7 +367,7 @@ def history(rng: random.Random) -> CompromisedTree:
             if stream.origin.controller == region.name and rng.random() < 0.7
         }
         write(region, ZONE)
-        root.expel(region.name, streams)
+        root.revoke_controller(region.name, streams)
     tree.branch = branch  # type: ignore[attr-defined]
     return tree
 

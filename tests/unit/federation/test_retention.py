@@ -147,7 +147,7 @@ def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     root.now_ms += 9 * DAY_MS
     assert keep_days(root, 1) == 8
     region.set_back(end)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     connect_and_sync(region, root)
     assert view(region.state) == before
 
@@ -164,7 +164,7 @@ def test_a_restored_parent_recovers_pruned_history_from_a_child(
     connect_and_sync(region, root)
     before = view(root.state)
     root.set_back(end)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
 
     connect_and_sync(region, root)
 
@@ -207,7 +207,7 @@ def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
         stream_id: (progress.received, progress.chain_hash)
         for stream_id, progress in region.state.own_streams().items()
     }
-    root.expel(region.name, positions)
+    root.revoke_controller(region.name, positions)
 
     assert root.submit(lambda p: p.receive(zone.name, run)) is Receipt.QUARANTINED
     assert root.last_applied is not None
@@ -254,7 +254,7 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
     region.commits = local_commits
     region.set_back(len(local_commits))
     keep_days(region, -5)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
 
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
     detector = BundleForkDetector(scope, region.identity.incarnation)
@@ -318,10 +318,10 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
     if is_pruned:
         assert keep_days(region, -1) == void_count
     root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     root.grant_key(region.name, region.signer.public_key)
     region.receive_from(root)
-    region.go_on()
+    region.start_next_incarnation()
 
     assert recover_pruned_values(region) == is_pruned
     root.receive(region.name, region.commits[-1].runs[0])
@@ -353,10 +353,10 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
         assert key in region.state.voided.missing_predecessors
         return
     root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     root.grant_key(region.name, region.signer.public_key)
     region.receive_from(root)
-    region.go_on()
+    region.start_next_incarnation()
 
     assert recover_pruned_values(region) == 1
     root.receive(region.name, region.commits[-1].runs[0])
@@ -376,7 +376,7 @@ def test_a_void_claim_on_the_requesters_future_causes_no_endless_requests(
     claim = Dot(root.identity.origin, 10**9)
     region.submit(lambda p: p.write(*key, spec, principal="", context=(claim,)))
     root.receive_from(region)
-    root.expel(region.name, positions={})
+    root.revoke_controller(region.name, positions={})
     assert key in root.state.voided.missing_predecessors
 
     assert recover_pruned_values(root) == 0
@@ -390,7 +390,7 @@ def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
     root.submit(lambda p: move_node(p, "nodes/n1", "region-a", root.identity.domain, principal=""))
     late = report(region, "late")
     root.receive_from(region)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     request = event_pb2.PrunedValueRequest(subject=late.subject, aspect=late.aspect, wanted=[dot_to_message(late.dot)])
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     root.submit(lambda p: p.write(*key, request, principal=""))
@@ -411,7 +411,7 @@ def test_a_compromised_controller_cannot_have_its_writes_copied(
     root.receive_from(region)
 
     assert recover_pruned_values(root) == 0
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     assert recover_pruned_values(root) == 0
 
 
@@ -421,7 +421,7 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
     region.receive_from(root)
     value = report(region, "v1")
     for controller in (root, region):
-        controller.go_on_after("1")
+        controller.continue_after_incarnation("1")
     wanted = [dot_to_message(value.dot), dot_to_message(Dot(region.identity.origin, 1_000))]
     request = event_pb2.PrunedValueRequest(subject=value.subject, aspect=value.aspect, wanted=wanted)
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
@@ -443,7 +443,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
     for version in ("v2", "v3"):
         report(zone, version)
     region.receive_from(zone)
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
     root.receive_from(region)
     collapsed = deepcopy(zone.commits[-1].runs[0])
     collapsed.events[0] = PRUNED_EVENT
@@ -454,7 +454,7 @@ def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
         collapsed.first_sequence -= 1
         collapsed.events.insert(0, forged.raw)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.CHILD, zone.name, "zone")
     for run in (zone.commits[-1].runs[0], collapsed):
         region.submit(partial(receive_on_link, scope=scope, run=run))

@@ -43,7 +43,7 @@ def forked_tree(lost_writes: int) -> CompromisedTree:
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
 def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -> None:
     tree = forked_tree(lost_writes)
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     _, parent_end = connect_and_sync(tree.region, tree.root)
     assert set(parent_end.receipts) == {Receipt.ACCEPTED}
     assert parent_end.closed or parent_end.session.scope.state.validity.needs_rebuild
@@ -64,7 +64,7 @@ def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -
 def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> None:
     tree = forked_tree(1)
     stream, named = stream_of(tree.zone), bytes(32)
-    tree.root.expel(tree.zone.name, {stream: (2, named)})
+    tree.root.revoke_controller(tree.zone.name, {stream: (2, named)})
     first, second = runs_of(tree.zone)
     run = event_pb2.Run(stream=first.stream, first_sequence=1, events=[*first.events, *second.events], seal=second.seal)
     if hides_events:
@@ -82,7 +82,7 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
 def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: int) -> None:
     tree = forked_tree(lost_writes)
     root, region = tree.root, tree.region
-    region.expel(tree.zone.name)
+    region.revoke_controller(tree.zone.name)
     root.receive(region.name, region.commits[-1].runs[0])
     scope = LinkScope(root.state, root.identity.domain, root.name, PeerRole.CHILD, region.name, region.identity.domain)
     detector = BundleForkDetector(scope, root.identity.incarnation)
@@ -107,9 +107,9 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     region.set_back(end)
     region.write_policy("region-a", "valid")
     tree.root.receive_from(region)
-    tree.root.expel(region.name)
+    tree.root.revoke_controller(region.name)
     region.receive_from(tree.root)
-    region.go_on()
+    region.start_next_incarnation()
     held = stream_positions(tree.zone.state, lambda _: True)
 
     _, parent_end = connect_and_sync(tree.zone, region)
@@ -132,7 +132,7 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
 def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_seen_genuine: bool) -> None:
     tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     theft = len(region.commits)
     region.write_policy(ZONE, "stolen", principal="user:thief")
     zone.receive_from(region)
@@ -141,7 +141,7 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(has_
     region.set_back(theft)
     region.write_policy(ZONE, "genuine", principal="user:operator")
     root.receive_from(region)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     for run in root.commits[-1].runs:
         zone.receive(region.name, run)
 
@@ -174,7 +174,7 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
     root, region, zone = tree.root, tree.region, tree.zone
     zone.write_policy(ZONE, "old")
     region.receive_from(zone)
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     theft, is_masked = len(region.commits), case != "overwritten by the root"
     region.write_policy(ZONE, "stolen", principal="user:thief")
     zone.receive_from(region)
@@ -185,7 +185,7 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
     root.receive_from(region)
     if is_masked:
         root.receive(region.name, zone.commits[-1].runs[0])
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     if case != "revoked later":
         root.write_policy(ZONE, "root")
         for run in runs_of(root):
@@ -205,7 +205,7 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
     zone, region, signer = tree.zone, tree.region, Ed25519Signer.generate()
     zone.write_policy(ZONE, "forged")
     events = runs_of(zone)[-1].events
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
     generation = choose_generation(zone.identity.incarnation, region.now_ms, signer.public_key)
     stream = StreamId(ZONE, Origin(zone.name, generation), Lane.CONTROL)
     chain_hash = extend_chain(region.state.chain_hash(stream), events)

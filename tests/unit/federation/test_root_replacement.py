@@ -81,7 +81,7 @@ def test_replacement_voids_everything_since_the_backup(first_domain: str) -> Non
     thief = copy_disk(root)
     thief.write_policy("zone", "forged")
     thief.declare("planted", "zone")
-    thief.expel(zone.name, {})
+    thief.revoke_controller(zone.name, {})
     zone.receive_from(thief)
 
     replace_keys(root)

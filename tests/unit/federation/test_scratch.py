@@ -58,7 +58,7 @@ def test_commits_change_only_the_scratch_state() -> None:
     root.write_policy("region", "new", subject="policies/p2")
     child_controller(root, "other-control", "other")
     root.change_key()
-    root.expel("other-control")
+    root.revoke_controller("other-control")
     base, first_offset = region.replayed(), len(region.commits)
     region.receive_from(root)
     before, scratch = dump(base), ScratchState(base)

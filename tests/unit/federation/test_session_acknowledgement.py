@@ -118,7 +118,7 @@ def write_inventory(controller: MemoryController, domain: str, digest: str) -> S
 def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     child_end, parent_end = connect_and_sync(region, root, parent_settings={"stores_blobs": True})
-    parent_end.carry_out(parent_end.session.on_blobs_checked(root.now_ms))
+    parent_end.execute_effects(parent_end.session.on_blobs_checked(root.now_ms))
     stream = write_inventory(region, "region-a", "first")
     write_inventory(region, "region-a", "second")
     parent_end.session.delay_ack(stream, 2, ["second"])
@@ -130,7 +130,7 @@ def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(roo
     returned = sum(f.credit.bytes for f in parent_end.sent if f.HasField("credit"))
     assert returned == sum(len(e) for run in child_end.runs_sent() for e in run.events)
 
-    parent_end.carry_out(parent_end.session.on_chunk_resolved("second", root.now_ms))
+    parent_end.execute_effects(parent_end.session.on_chunk_resolved("second", root.now_ms))
     exchange_frames(child_end, parent_end)
     assert child_end.session.acked[stream] == 2
     assert child_end.session.is_in_sync
@@ -145,10 +145,10 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(ro
     assert all(stream not in ack.positions for ack in child_end.acknowledged)
     assert not child_end.runs_sent()
     parent_end.session.delay_ack(stream, 1, ["first"])
-    parent_end.carry_out(parent_end.session.on_blobs_checked(root.now_ms))
+    parent_end.execute_effects(parent_end.session.on_blobs_checked(root.now_ms))
     exchange_frames(child_end, parent_end)
     assert child_end.session.acked.get(stream, 0) == 0
-    parent_end.carry_out(parent_end.session.on_chunk_resolved("first", root.now_ms))
+    parent_end.execute_effects(parent_end.session.on_chunk_resolved("first", root.now_ms))
     exchange_frames(child_end, parent_end)
     assert child_end.session.acked[stream] == 1
     assert child_end.session.is_in_sync
@@ -162,7 +162,7 @@ def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(root: 
     own = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     regions = StreamId("region-a", root.identity.origin, Lane.CONTROL)
 
-    parent_end.carry_out(parent_end.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
+    parent_end.execute_effects(parent_end.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
     exchange_frames(child_end, parent_end)
 
     assert child_end.acknowledged[-1].domain == ROOT
@@ -177,7 +177,7 @@ def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None
     many = {
         StreamId("region-a", region.identity.origin._replace(incarnation=str(n)), Lane.STATE): 1 for n in range(1, 2502)
     }
-    parent_end.carry_out(parent_end.session.forward_upstream_ack("higher", many, root.now_ms))
+    parent_end.execute_effects(parent_end.session.forward_upstream_ack("higher", many, root.now_ms))
     assert [len(frame.ack.streams) for frame in parent_end.sent] == [1000, 1000, 501]
 
 

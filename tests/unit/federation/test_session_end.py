@@ -113,7 +113,7 @@ def test_forwards_and_chunks_are_passed_to_the_driver(root: MemoryController) ->
 def test_goodbye_ends_the_session_with_the_peers_reason(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     child_end, parent_end = connect_and_sync(region, root)
-    child_end.carry_out(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
+    child_end.execute_effects(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
     exchange_frames(child_end, parent_end)
     assert parent_end.closed is not None
     assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_SHUTDOWN
@@ -123,7 +123,7 @@ def test_goodbye_ends_the_session_with_the_peers_reason(root: MemoryController) 
 def test_closed_session_does_nothing_more(root: MemoryController) -> None:
     region = child_controller(root, "region-a-control", "region-a")
     child_end, parent_end = connect_and_sync(region, root)
-    child_end.carry_out(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
+    child_end.execute_effects(child_end.session.close(sync_pb2.GOODBYE_REASON_SHUTDOWN, "going down"))
     exchange_frames(child_end, parent_end)
     session, now = child_end.session, region.now_ms
     region.write_policy("region-a", "v1")

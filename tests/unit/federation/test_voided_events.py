@@ -53,7 +53,7 @@ def test_an_honest_zone_is_reported_until_it_is_registered_again(tree: Tree) -> 
     for parent, child in ((zone, site), (region, zone), (root, region)):
         parent.receive_from(child)
 
-    root.expel(region.name, {})
+    root.revoke_controller(region.name, {})
     assert reported_requests(root) == {"honest", "indirect"}
     # A record in the root domain would be replicated to all other regions.
     assert {key.domain for key, _ in iter_pending_drop_records(root.state, ROOT)} == {"region"}
@@ -64,7 +64,7 @@ def test_an_honest_zone_is_reported_until_it_is_registered_again(tree: Tree) -> 
 
 def test_all_batches_that_arrive_after_a_revocation_are_reported(tree: Tree) -> None:
     _, region, zone = tree
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
 
     for request_id in ("first", "second"):
         zone.write_policy("zone", "v1", request_id=request_id)
@@ -82,7 +82,7 @@ def test_client_writes_outlast_automatic_events_and_a_restart(tree: Tree, monkey
     for _ in range(30):
         zone.write_policy("zone", "v1", principal="controller:zone-control")
     region.receive_from(zone)
-    region.expel(zone.name, {})
+    region.revoke_controller(zone.name, {})
 
     arguments = (region.name, region.state.keys.verifier, region.root_signer.public_key)
     store, state = MemoryStore(), FederationState(*arguments, region.state.validity.preloaded)
@@ -175,7 +175,7 @@ def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, 
 @pytest.mark.parametrize("forgery", ["signature", "events"])
 def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> None:
     root, region, zone = tree
-    root.expel(zone.name)
+    root.revoke_controller(zone.name)
     zone.write_policy("zone", "v1", request_id="honest")
     if forgery == "signature":
         zone.write_policy("zone", "v2", request_id="forged")
@@ -192,7 +192,7 @@ def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> N
 
 def test_a_report_says_when_late_batches_are_no_longer_stored(tree: Tree) -> None:
     _, region, zone = tree
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
 
     for count in range(1, MAX_EVIDENCE_PER_STREAM + 1):
         zone.write_policy("zone", "v1")

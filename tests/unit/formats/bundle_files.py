@@ -71,7 +71,9 @@ class Export:
         """Reads all runs of a file. Raises `InvalidBundle`."""
         return list(runs_of(BundleReader(io.BytesIO(data), self.keys), private))
 
-    def signed_again(self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None) -> bytes:
+    def replace_manifest(
+        self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None
+    ) -> bytes:
         """Returns the file with another manifest, signed by the exporter unless `signer` is given."""
         return with_manifest(data, manifest, signer or self.region.signer)
 

@@ -97,7 +97,7 @@ class Tree:
     def verified(self, data: bytes) -> AuditReport:
         return verify_audit(io.BytesIO(data), self.root_key)
 
-    def refusal(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
+    def rejection_reason(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
         with pytest.raises(InvalidBundle) as exc_info:
             verify_audit(io.BytesIO(data), root_key or self.root_key)
         return exc_info.value.reason
@@ -151,7 +151,7 @@ def test_only_entries_written_after_a_stream_was_sealed_are_invalid(tree: Tree) 
     }
     note(tree.zone, ZONE, "too late")
     tree.settle()
-    tree.region.expel(tree.zone.name, until_now)
+    tree.region.revoke_controller(tree.zone.name, until_now)
     tree.settle()
     report = tree.verified(tree.export())
     found = stream_in(report, ZONE_AUDIT)
@@ -162,8 +162,8 @@ def test_only_entries_written_after_a_stream_was_sealed_are_invalid(tree: Tree) 
 
 def test_verification_fails_with_an_unrelated_root_key(tree: Tree) -> None:
     other = Ed25519Signer.generate().public_key
-    assert tree.refusal(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
-    assert tree.refusal(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
@@ -177,14 +177,14 @@ def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_failure is None
         assert all(stream.status is ProofStatus.VERIFIED for stream in report.streams)
-    assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_later_root_cannot_verify_an_export_without_the_chain(tree: Tree) -> None:
     new = Ed25519Signer.generate()
     tree.root.rotate_root(new)
     without = tree.export(chain=())
-    assert tree.refusal(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
     assert verify_audit(io.BytesIO(without), tree.root_key).first_failure is None
 
 
@@ -195,10 +195,10 @@ def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
     forged = sign_succession([], named, thief, new)
     forged.old_public_key = tree.root_key
     for chain in ([forged], [*tree.root.state.keys.roots.successions, forged]):
-        assert tree.refusal(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
+        assert tree.rejection_reason(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
     of_the_thief = sign_succession([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
-        assert tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
+        assert tree.rejection_reason(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
@@ -212,7 +212,7 @@ def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
 
 
 def test_sync_bundle_is_not_an_audit_export(tree: Tree) -> None:
-    assert tree.refusal(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
+    assert tree.rejection_reason(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
 
 
 # Whoever has the file changes it.
@@ -223,33 +223,33 @@ def test_every_bit_flip_is_detected(tree: Tree) -> None:
     for place in range(0, len(data), max(1, len(data) // 150)):
         changed = bytearray(data)
         changed[place] ^= 1
-        assert tree.refusal(bytes(changed)), place
+        assert tree.rejection_reason(bytes(changed)), place
 
 
 def test_truncation_and_appended_data_are_detected(tree: Tree) -> None:
     data = tree.export()
     for size in range(0, len(data), max(1, len(data) // 50)):
-        assert tree.refusal(data[:size]) in (BundleErrorReason.TRUNCATED, BundleErrorReason.NOT_A_BUNDLE), size
-    assert tree.refusal(data + b"\0") is BundleErrorReason.TRAILING_BYTES
+        assert tree.rejection_reason(data[:size]) in (BundleErrorReason.TRUNCATED, BundleErrorReason.NOT_A_BUNDLE), size
+    assert tree.rejection_reason(data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
 def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
-    assert tree.refusal(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
+    assert tree.rejection_reason(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
     less = tree.export(runs)
     encoded = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
         manifest=encoded, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
-    assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
+    assert tree.rejection_reason(data) is BundleErrorReason.SIGNATURE_INVALID
 
 
 def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
     liar = MemoryController("edge-a1-control", "global", tree.root.root_signer)
     liar.signer = tree.zone.signer
-    assert tree.refusal(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
+    assert tree.rejection_reason(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
 
 
 # The exporter itself is in hostile hands: it signs what it likes.
@@ -356,14 +356,14 @@ def test_reordered_runs_are_rejected(tree: Tree) -> None:
         runs[places[0]].CopyFrom(runs[places[1]])
         runs[places[1]].CopyFrom(one)
 
-    assert tree.refusal(with_runs_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.rejection_reason(with_runs_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_gap_in_entries_is_rejected(tree: Tree) -> None:
     def leave_out(places: list[int], runs: Any) -> None:
         del runs[places[1]]
 
-    assert tree.refusal(with_runs_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.rejection_reason(with_runs_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:

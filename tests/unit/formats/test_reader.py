@@ -51,7 +51,7 @@ def with_content(export: Export, data: bytes, change: Callable[[bundle_pb2.Conte
     stored = zstandard.ZstdCompressor().compress(changed)
     segment.size, segment.content_size = len(stored), len(changed)
     segment.sha256 = hashlib.sha256(stored).digest()
-    again = export.signed_again(data, manifest)
+    again = export.replace_manifest(data, manifest)
     return again[: len(again) - len(segments_of(again))] + stored
 
 
@@ -82,7 +82,7 @@ def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export
     chain = [sign_succession([], bytes(32), roots[0], roots[1])]
     chain.append(sign_succession(chain, bytes(32), roots[1], roots[2]))
     manifest.root_chain.extend(chain)
-    assert export.read(export.signed_again(data, manifest)) == export.runs
+    assert export.read(export.replace_manifest(data, manifest)) == export.runs
     cut = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
     del cut.root_chain[0]
     forged = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
@@ -92,7 +92,7 @@ def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(export: Export
     endless = bundle_pb2.Manifest.FromString(manifest.SerializeToString())
     endless.root_chain.extend([chain[1]] * MAX_SUCCESSIONS)
     for wrong in (cut, forged, named, endless):
-        again = export.signed_again(data, wrong)
+        again = export.replace_manifest(data, wrong)
         assert reason_of(export, again) is BundleErrorReason.ROOT_CHAIN_INVALID
 
 
@@ -101,14 +101,14 @@ def test_trailing_bytes_are_rejected(export: Export, data: bytes) -> None:
 
 
 def test_unknown_signing_key_is_rejected(export: Export, data: bytes) -> None:
-    forged = export.signed_again(data, manifest_of(data), Ed25519Signer.generate())
+    forged = export.replace_manifest(data, manifest_of(data), Ed25519Signer.generate())
     assert reason_of(export, forged) is BundleErrorReason.KEY_UNKNOWN
 
 
 def test_manifest_that_impersonates_another_exporter_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.exporter = "global-control"
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.KEY_UNKNOWN
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.KEY_UNKNOWN
 
 
 def test_manifest_modified_after_signing_is_rejected(export: Export, data: bytes) -> None:
@@ -131,13 +131,13 @@ def test_segment_from_another_file_is_rejected(export: Export, data: bytes) -> N
 def test_invalid_volume_numbers_are_rejected(export: Export, data: bytes, volume: int, volumes: int) -> None:
     manifest = manifest_of(data)
     manifest.volume, manifest.volumes = volume, volumes
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MALFORMED
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.MALFORMED
 
 
 def test_segment_with_an_oversized_declared_length_is_not_decompressed(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.segments[0].content_size = MAX_CONTENT_BYTES + 1
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.TOO_LARGE
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.TOO_LARGE
 
 
 def test_compression_bomb_is_not_decompressed(export: Export, data: bytes) -> None:
@@ -146,7 +146,7 @@ def test_compression_bomb_is_not_decompressed(export: Export, data: bytes) -> No
     manifest.segments[0].size = len(bomb)
     manifest.segments[0].sha256 = hashlib.sha256(bomb).digest()
     manifest.segments[0].content_size = MAX_CONTENT_BYTES
-    again = export.signed_again(data, manifest)
+    again = export.replace_manifest(data, manifest)
     hostile = again[: len(again) - len(segments_of(again))] + bomb
     assert reason_of(export, hostile) is BundleErrorReason.MANIFEST_MISMATCH
 
@@ -154,28 +154,28 @@ def test_compression_bomb_is_not_decompressed(export: Export, data: bytes) -> No
 def test_duplicate_or_reversed_range_is_rejected(export: Export, data: bytes) -> None:
     twice = manifest_of(data)
     twice.ranges.append(twice.ranges[0])
-    assert reason_of(export, export.signed_again(data, twice)) is BundleErrorReason.MALFORMED
+    assert reason_of(export, export.replace_manifest(data, twice)) is BundleErrorReason.MALFORMED
     backwards = manifest_of(data)
     backwards.ranges[0].first_sequence = backwards.ranges[0].last_sequence + 1
-    assert reason_of(export, export.signed_again(data, backwards)) is BundleErrorReason.MALFORMED
+    assert reason_of(export, export.replace_manifest(data, backwards)) is BundleErrorReason.MALFORMED
 
 
 def test_runs_outside_the_declared_ranges_are_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_incomplete_range_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].last_sequence += 1
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_head_mismatch_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].chain_hash = bytes(32)
-    assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.CHAIN_BROKEN
+    assert reason_of(export, export.replace_manifest(data, manifest)) is BundleErrorReason.CHAIN_BROKEN
 
 
 def test_an_event_changed_by_the_exporter_breaks_the_chain(export: Export, data: bytes) -> None:
@@ -198,7 +198,7 @@ def test_payloads_that_do_not_match_the_manifest_are_rejected(export: Export, da
         declared = manifest_of(data)
         for length in lengths:
             declared.payloads.add(digest="sha256:1", size_bytes=20, offset=10, length=length)
-        return export.signed_again(data, declared)
+        return export.replace_manifest(data, declared)
 
     def beside_events(content: bundle_pb2.Content) -> None:
         content.payload = b"1234567890"
@@ -234,7 +234,7 @@ def test_encrypted_segments_cannot_be_swapped(export: Export) -> None:
     data = volume.read_bytes()
     manifest = manifest_of(data)
     manifest.volume, manifest.volumes = 2, 2
-    again = export.signed_again(data, manifest)
+    again = export.replace_manifest(data, manifest)
     assert reason_of(export, again, private) is BundleErrorReason.NOT_DECRYPTABLE
 
 

@@ -31,7 +31,7 @@ class EventHarness:
         for _ in range(count):
             self.events.submit(event(text=text, program=program))
 
-    def told(self) -> list[observation_pb2.LocalEvent]:
+    def recorded_events(self) -> list[observation_pb2.LocalEvent]:
         """The events that are sent to the controller, in order."""
         return [report.local_event for report in drain_backlog(self.backlog) if report.HasField("local_event")]
 
@@ -75,7 +75,7 @@ def test_noisy_program_is_rate_limited_and_reported(desk: EventHarness) -> None:
     desk.events.report_rejected()
     desk.clock.monotonic_s += 60
     desk.tell("later", "noisy")
-    local_events = desk.told()
+    local_events = desk.recorded_events()
     assert [event.text for event in local_events[60:61] + local_events[62:]] == ["heard", "later"]
     assert (local_events[61].type, dict(local_events[61].values)) == ("events_refused", {"noisy": "7"})
 
@@ -85,7 +85,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: EventHarnes
         with contextlib.suppress(EventRejected):
             desk.tell("", program=f"p{number}")
     desk.events.report_rejected()
-    event = desk.told()[-1]
+    event = desk.recorded_events()[-1]
     assert event.text == f"{MAX_PROGRAMS * 2} events were rejected by the rate or backlog limit"
     assert event.values["others"] == str(MAX_PROGRAMS)
 
@@ -102,7 +102,7 @@ def test_events_share_a_quota_separate_from_state_reports(tmp_path: Path) -> Non
     desk.backlog.append(state_report("1.1"), {})
     assert desk.backlog.superseded == 0
     assert desk.backlog.waiting == 515
-    assert len(desk.told()) == 513
+    assert len(desk.recorded_events()) == 513
 
 
 def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     state.close()
     after = EventHarness(tmp_path)
     after.tell("after")
-    assert [event.text for event in after.told()] == ["before", "after"]
+    assert [event.text for event in after.recorded_events()] == ["before", "after"]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_only_a_long_disconnection_is_reported(desk: EventHarness) -> None:
     desk.clock.monotonic_s += LONG_OUTAGE_S
     desk.events.end_outage()
     desk.events.end_outage()
-    [event] = desk.told()
+    [event] = desk.recorded_events()
     assert event.type == "absence_ended"
     assert event.text.endswith("the controller did not answer in time")
     assert event.values["since"] == "2027-01-15T08:00:00Z"

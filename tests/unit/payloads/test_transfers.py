@@ -37,7 +37,7 @@ class Parent:
         self.sent_bytes = 0
         self.offsets: list[int] = []
         self.stop_at = self.wait_at = len(content)
-        self.go_on = asyncio.Event()
+        self.start_next_incarnation = asyncio.Event()
 
     async def send(self, digest: str, offset: int) -> PayloadChunks:
         self.offsets.append(offset)
@@ -47,7 +47,7 @@ class Parent:
             if at >= self.stop_at:
                 raise PayloadUnavailable("the link is down")
             if at >= self.wait_at:
-                await self.go_on.wait()
+                await self.start_next_incarnation.wait()
             data = self.content[at : at + CHUNK_BYTES]
             yield PayloadChunk(at, data, size_bytes)
             self.sent_bytes += len(data)
@@ -87,7 +87,7 @@ async def test_partial_payload_is_forwarded_while_it_downloads(tmp_path: Path) -
     first = await anext(pieces)
     assert first.data == CONTENT[:CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_PARTIAL
-    parent.go_on.set()
+    parent.start_next_incarnation.set()
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
 
@@ -206,7 +206,7 @@ async def test_download_continues_after_the_requester_disconnects(tmp_path: Path
     pieces = payloads.read(DIGEST, 0)
     await anext(pieces)
     await pieces.aclose()
-    parent.go_on.set()
+    parent.start_next_incarnation.set()
     assert await read(payloads) == CONTENT
     assert parent.offsets == [0]
     await payloads.stop()

@@ -128,9 +128,9 @@ async def test_message_is_retried_with_the_same_id_until_accepted(root: Controll
     async with run_webhook(root, hook) as webhook:
         await until(lambda: len(hook.bodies) > 2)
         assert webhook.delivery_delay_s() > 0
-        hook.go_away()
+        hook.go_offline()
         await root.clock.advance(seconds=0.1)
-        hook.come_back()
+        hook.come_online()
     async with run_webhook(root, hook) as webhook:
         hook.status = 200
         await until(lambda: types(hook) == ["started"])
@@ -213,7 +213,7 @@ async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(root: Cont
     with SyslogReceiver() as siem:
         async with run_export(root, create_export(root, siem)):
             await until(lambda: numbers(siem) == [1, 2])
-            siem.go_away()
+            siem.go_offline()
             await audit(root, 3)
             await audit(root, 4)
         await audit(root, 5)
@@ -221,7 +221,7 @@ async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(root: Cont
         async with run_export(root, export):
             await until(lambda: export.delivery_delay_s() > 0)
             await audit(root, 6)
-            siem.come_back()
+            siem.come_online()
             await until(lambda: numbers(siem) == [1, 2, 3, 4, 5, 6])
             while await position(root) < root.replica.state.next_offset:  # noqa: ASYNC110 nobody tells
                 await asyncio.sleep(0.01)

@@ -92,7 +92,7 @@ class Machine:
     async def connect(self, controller: Controller) -> Any:
         self.controller, self.agent = controller, ScriptedAgent(controller, run=ATTESTER.run)
         await request_attestation(controller)
-        await self.agent.greet()
+        await self.agent.handshake()
         return await self.answer()
 
     async def quoted(
@@ -105,10 +105,10 @@ class Machine:
     async def answer(self) -> Any:
         """Answers the next challenge, and returns the record, which must change."""
         before = get_attestation(self.controller)
-        challenge = (await self.agent.hear("attestation_challenge")).attestation_challenge
+        challenge = (await self.agent.receive("attestation_challenge")).attestation_challenge
         attester = ATTESTER._replace(run=self.agent.run)
         self.sent = await self.quoted(challenge.nonce, challenge.boot_digest, attester)
-        await self.agent.say(attestation=self.sent)
+        await self.agent.send(attestation=self.sent)
         await until(lambda: get_attestation(self.controller) != before)
         return get_attestation(self.controller)
 
@@ -125,7 +125,7 @@ class Machine:
         decision = decide_attestation(state, submission, now_ms, CONTROLLER, released)
         return decision and decision.attestation
 
-    def refusal(self, statement: AttestationStatement) -> str:
+    def rejection_reason(self, statement: AttestationStatement) -> str:
         with pytest.raises(StatementRejected) as exc_info:
             self.decision(statement)
         return exc_info.value.reason
@@ -299,7 +299,7 @@ async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(controller:
 
 async def test_quote_must_use_the_bound_key_and_cover_the_statement(controller: Controller, machine: Machine) -> None:
     await machine.bind(controller)
-    assert machine.refusal(signed_statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
+    assert machine.rejection_reason(signed_statement(bytes(32), *ATTESTER[1:])) == "QUOTE_REQUIRED"
     change: dict[str, Any]
     for change, reason in (
         ({"nonce": b"\1" * 32}, "BAD_SIGNATURE"),
@@ -311,15 +311,15 @@ async def test_quote_must_use_the_bound_key_and_cover_the_statement(controller: 
     ):
         statement = await machine.quoted()
         statement.MergeFrom(AttestationStatement(**change))
-        assert machine.refusal(statement) == reason
+        assert machine.rejection_reason(statement) == reason
     statement = await machine.quoted()
     statement.quote.pcr_values[4] = bytes(32)
-    assert machine.refusal(statement) == "PARTS_CONTRADICT"
+    assert machine.rejection_reason(statement) == "PARTS_CONTRADICT"
     statement = await machine.quoted()
     await machine.bind(controller)
-    assert machine.refusal(statement) == "KEY_NOT_BOUND"
+    assert machine.rejection_reason(statement) == "KEY_NOT_BOUND"
     await write_records(controller, "nodes/n1", tpm_binding=tpm_pb2.TpmBinding(time={"seconds": 1}))
-    assert machine.refusal(await machine.quoted()) == "KEY_NOT_BOUND"
+    assert machine.rejection_reason(await machine.quoted()) == "KEY_NOT_BOUND"
 
 
 async def test_node_without_a_tpm_cannot_satisfy_boot_rules(controller: Controller) -> None:
@@ -353,13 +353,13 @@ async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
     with machine.swtpm.clone() as clone:
         for _ in range(3):
             machine.boot(boot_events())
-        async with directory.served() as controller:
+        async with directory.serve() as controller:
             await controller.create_node("n1")
             assert (await machine.start(controller, "program")).state == VERIFIED
-        async with directory.served() as controller:
+        async with directory.serve() as controller:
             assert (await machine.connect(controller)).state == VERIFIED
             assert not machine.sent.boot_log
-        async with directory.served() as controller:
+        async with directory.serve() as controller:
             machine.use(clone)
             assert (await machine.connect(controller)).reason == "TPM_STEPPED_BACK"
             machine.use(machine.swtpm)

@@ -39,7 +39,7 @@ async def site(tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site: TpmSite) -> None:
-    node = await site.in_files()
+    node = await site.enroll_without_tpm()
     node.agent_key, copied = agent_signing_key("n1"), node.own
     await site.list(node, "n1")
     assert not await node.enroll()
@@ -54,17 +54,17 @@ async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
             batch.tls_key_hash = compute_certificate_key_hash(own.leaf)
-        await site.relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-        assert (await site.relay.hear_kind("deposit")).sequence == taken
+        await site.relay.send(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
+        assert (await site.relay.receive_kind("deposit")).sequence == taken
 
 
 async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(site: TpmSite) -> None:
-    old, new, key = await site.in_files(), await site.machine("n1"), new_tls_key()
+    old, new, key = await site.enroll_without_tpm(), await site.machine("n1"), new_tls_key()
     assert not await old.link()
-    await site.demand_hardware()
+    await site.require_hardware_keys()
     await site.stub.ResetAgentKey(node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="lost"))
     for kind in (Kind.NODE, Kind.RELAY):
-        new.own = site.by_hand(kind, "n1")
+        new.own = site.issue_manually(kind, "n1")
         assert "requires hardware keys" in await new.link()
     old.own = await old.recover(new_tls_key())
     assert not await old.link()
@@ -107,11 +107,11 @@ async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: TpmSite) 
 async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(site: TpmSite) -> None:
     spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
     await site.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="hall", spec=spec))
-    node = await site.in_files()
+    node = await site.enroll_without_tpm()
     assert not await node.link()
     await site.list(node, "n1", domain="hall")
     await site.trust(node, "hall")
-    await site.demand_hardware()
+    await site.require_hardware_keys()
     assert "requires hardware keys" in await node.enroll(await site.zone.token(node="n1"))
 
 

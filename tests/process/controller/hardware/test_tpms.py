@@ -215,20 +215,20 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
 
 
 async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(site: TpmSite) -> None:
-    old, first, second = (await site.in_files("old"), await site.machine("n1"), await site.machine("n2"))
+    old, first, second = (await site.enroll_without_tpm("old"), await site.machine("n1"), await site.machine("n2"))
     token = await site.zone.token()
     assert not await first.enroll(token)
     assert not await first.enroll(token)
     assert not site.binding().evidence
     await expect_rpc_status(second.enroll(token), "the token was already used")
 
-    await site.demand_hardware()
+    await site.require_hardware_keys()
     token = await site.zone.token()
     await expect_rpc_status(site.zone.enroll(token, "n2", new_tls_key()), "requires hardware keys")
     await expect_rpc_status(
         site.zone.enroll(await site.zone.token(RELAY, node="n1"), "n1", new_tls_key()), "requires hardware keys"
     )
-    second.own = site.by_hand(Kind.NODE, "n2")
+    second.own = site.issue_manually(Kind.NODE, "n2")
     assert "requires hardware keys" in await second.link()
     assert "requires hardware keys" in await second.enroll(token)
     await second.approve()
@@ -239,7 +239,7 @@ async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_
 
 
 async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(site: TpmSite) -> None:
-    node = await site.in_files()
+    node = await site.enroll_without_tpm()
     assert not await node.link()
     thief = await node.copy_disk()
     assert "a clone of the node's disk" in await thief.enroll()
@@ -247,7 +247,7 @@ async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migra
     await node.recover()
     await node.approve()
     assert not await node.enroll()
-    assert NOT_BOUND in (await node.hear("goodbye")).goodbye.message
+    assert NOT_BOUND in (await node.receive("goodbye")).goodbye.message
     assert NOT_BOUND in await thief.link()
     await expect_rpc_status(thief.recover(), NOT_BOUND)
     await expect_rpc_status(
@@ -360,7 +360,7 @@ async def test_only_a_node_specific_token_unbinds_its_tpm(site: TpmSite) -> None
     await site.zone.enroll(*waiting)
     node = await site.bound()
     await expect_rpc_status(site.zone.enroll(*waiting), "is already in use")
-    plain = await site.in_files()
+    plain = await site.enroll_without_tpm()
     assert not site.binding().endorsement_key
     assert site.zone.audited("node.tpm_released")
     await plain.recover(new_tls_key())
@@ -383,7 +383,7 @@ async def test_controller_without_autonomy_to_create_nodes_can_still_reenroll_th
 
 
 async def test_old_disk_copy_cannot_confirm_a_wipe(site: TpmSite) -> None:
-    node = await site.in_files()
+    node = await site.enroll_without_tpm()
     assert not await node.link()
     copied = node.own
     await site.list(node, "n1")

@@ -85,7 +85,7 @@ class Replicas:
         await self.stop(name)
         shutil.rmtree(self._directory / name)
 
-    async def in_step(self, name: str) -> None:
+    async def wait_until_copied(self, name: str) -> None:
         """Waits until a replica knows that the other replicas have copied all its content."""
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
             await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]

@@ -36,7 +36,7 @@ from tools.lab.waiting import until
 
 async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: Replicas) -> None:
     second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     stub = replicas.stubs["r1"]
     assert not (await upload_payload(stub, payload)).pending_replicas
     assert second.payloads.store.list_retained() == {sha256_digest(payload): len(payload)}
@@ -58,7 +58,7 @@ async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await replicas.start("r2")
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     stub = replicas.stubs["r1"]
     for data in (b"deleted", b"uploaded again"):
         await upload_payload(stub, data)
@@ -75,7 +75,7 @@ async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
     for name in ("r1", "r2"):
         await replicas.start(name)
     for name in ("r1", "r2"):
-        await replicas.in_step(name)
+        await replicas.wait_until_copied(name)
     for host in replicas.hosts.values():
         assert set(host.payloads.store.list_retained()) == set(map(sha256_digest, (b"uploaded again", b"new")))
         assert await host.blobs.get_owned(ContentClaim("zone", sha256_digest(b"chunk"))) == b"chunk"
@@ -92,7 +92,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
         return [result.message for result in probe_copies.run(context) if result]
 
     first, second, stub = replicas.hosts["r1"], await replicas.start("r2"), replicas.stubs["r1"]
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     monkeypatch.setattr(content, "NOTICE_AFTER_S", 0)
     with monkeypatch.context() as patched:
         patched.setattr(second.payloads.store, "ensure_space", refuse)
@@ -106,7 +106,7 @@ async def test_full_replica_is_reported_and_does_not_block_uploads(
 
 async def test_deletion_frees_space_on_a_full_replica(replicas: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
     store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     monkeypatch.setattr(store, "_max_bytes", 5)
     assert not (await upload_payload(stub, b"old")).pending_replicas
     assert (await upload_payload(stub, b"new")).pending_replicas
@@ -118,7 +118,7 @@ async def test_blob_writes_do_not_wait_for_a_hung_replica_that_only_polls_for_pa
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     second = await replicas.start("r2")
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0.9)
     stub = replicas.stubs["r1"]
@@ -187,7 +187,7 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
     assert authenticator is not None
     assert second.issuer is not None
     for name in replicas.hosts:
-        await replicas.in_step(name)
+        await replicas.wait_until_copied(name)
     expiries, authenticate = deque[object](maxlen=4), authenticator.authenticate
 
     def record_expiry(context: Any) -> Any:

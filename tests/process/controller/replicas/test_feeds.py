@@ -21,7 +21,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:
     second = await replicas.start("r2")
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     assert not (await import_feed(replicas.stubs["r1"], pypi_archive(1, 3, GO))).pending_replicas
     await replicas.lose("r1")
     expected = {"PyPI": (3, 1), "Go": (1, 2)}

@@ -61,7 +61,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
         lambda: (own.current.ca_chain, own.current.roots) == (wanted.current.ca_chain, wanted.current.roots),
         "the new chain and root",
     )
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
     assert second.keys.store.shared.entries == first.keys.store.shared.entries
@@ -94,7 +94,7 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
     assert "r1" in await doubt()
 
     await replicas.start("r1")
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(b"image"))
     assert await read_stream(replicas.stubs["r2"].DownloadPayload(request)) == b"image"
     assert await codes(b"never uploaded", b"never reported") == {grpc.StatusCode.NOT_FOUND}

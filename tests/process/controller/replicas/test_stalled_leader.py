@@ -15,7 +15,7 @@ from tools.lab.waiting import until
 
 async def test_a_standby_rejects_current_reads_while_its_leader_cannot_write(replicas: Replicas) -> None:
     leader, standby = replicas.hosts["r1"].replica, (await replicas.start("r2")).replica
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
 
     async def list_current_nodes() -> None:
         await replicas.stubs["r2"].ListNodes(node_pb2.ListNodesRequest(), metadata=[("souverix-read", "current")])

@@ -275,11 +275,11 @@ def test_recovers_from_a_kill_during_unpacking(
 def test_recovers_from_a_kill_at_any_step(
     updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
-    for _ in updater.cut_at_every_step("stage", new, tmp_path):
+    for _ in updater.interrupt_at_every_step("stage", new, tmp_path):
         assert updater.inspect()["version"] == "1.0"
         assert updater.inspect()["health"] == "ok"
     for verb, target, before in (("apply", new, old), ("rollback", old, new)):
-        for _ in updater.cut_at_every_step(verb, target, tmp_path):
+        for _ in updater.interrupt_at_every_step(verb, target, tmp_path):
             seen = updater.inspect()
             # The configuration is always complete.
             assert json.loads(Path(seen["config_file"]).read_text()) in ({"level": 1}, {"level": 2})
@@ -290,7 +290,7 @@ def test_recovers_from_a_kill_at_any_step(
             updater.do("apply", target=before)
         assert updater.inspect()["version"] == target.version
         assert updater.inspect()["health"] == "ok"
-    for _ in updater.cut_at_every_step("commit", old, tmp_path):
+    for _ in updater.interrupt_at_every_step("commit", old, tmp_path):
         assert updater.inspect()["version"] == "1.0"
     assert os.listdir(place / "releases") == ["1.0"]
 
@@ -309,7 +309,7 @@ def test_full_disk_postpones_the_update(tmp_path: Path, old: Target, new: Target
         assert updater.call("apply", new)[0] == NOT_NOW
         assert updater.inspect()["version"] == "1.0"
         assert updater.inspect()["health"] == "ok"
-        disk.make_room()
+        disk.free_space()
         disk.set_read_only(True)
         assert updater.call("apply", new)[0] == NOT_NOW
         disk.set_read_only(False)

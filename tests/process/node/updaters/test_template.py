@@ -66,7 +66,7 @@ def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
 
 def test_recovers_from_a_kill_at_any_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
     for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
-        for _ in updater.cut_at_every_step(verb, target, tmp_path):
+        for _ in updater.interrupt_at_every_step(verb, target, tmp_path):
             assert updater.inspect()["version"] in {"1.0", "2.0"}
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
 

@@ -63,9 +63,9 @@ class Gateway:
 
     def set_target(self, version: str, payload: str, config: str) -> tuple[UpdateState, str]:
         """Sets a target. Returns how the update ended, and why."""
-        return self.bring_to(Target(version=version, payload=payload, config=config))
+        return self.update_to(Target(version=version, payload=payload, config=config))
 
-    def bring_to(self, target: Target) -> tuple[UpdateState, str]:
+    def update_to(self, target: Target) -> tuple[UpdateState, str]:
         """Updates to a target, and returns the outcome."""
         write_record(self.directory, target)
         while (pause_s := self.component.step()) < IDLE_S:
@@ -125,10 +125,10 @@ def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
     for command in ("1", "2"):
         running.unlink()
         restart = Target(version="1.0", command=f"{RESTART_PREFIX}{command}")
-        assert gateway.bring_to(restart)[0] == UpdateState.SUCCEEDED
+        assert gateway.update_to(restart)[0] == UpdateState.SUCCEEDED
         assert gateway.state == ("releases/1.0", '{"port":1}')
         running.write_text("the same process")
-        gateway.bring_to(restart)
+        gateway.update_to(restart)
         assert running.read_text() == "the same process"
 
 
@@ -137,7 +137,7 @@ def test_failed_restart_is_not_reported_as_success(tmp_path: Path) -> None:
     gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
     gateway.place.joinpath("running").unlink()
     gateway.place.joinpath("running").mkdir()
-    state, reason = gateway.bring_to(Target(command=f"{RESTART_PREFIX}1"))
+    state, reason = gateway.update_to(Target(command=f"{RESTART_PREFIX}1"))
     assert state == UpdateState.STUCK
     assert "apply: " in reason
 
@@ -145,10 +145,10 @@ def test_failed_restart_is_not_reported_as_success(tmp_path: Path) -> None:
 def test_corrupt_files_are_repaired(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"), config='{"port":1}')
-    gateway.bring_to(target)
+    gateway.update_to(target)
     for repairs in (1, 2):
         gateway.place.joinpath("current/program").write_text("changed")
-        assert gateway.bring_to(target)[0] == UpdateState.SUCCEEDED
+        assert gateway.update_to(target)[0] == UpdateState.SUCCEEDED
         assert len(gateway.record.history) == 1 + repairs
         assert gateway.place.joinpath("current/program").read_text() == ""
         assert gateway.measured.digest == target.payload
@@ -157,11 +157,11 @@ def test_corrupt_files_are_repaired(tmp_path: Path) -> None:
 def test_corruption_after_a_command_is_reported_until_the_next_command(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"), command="1")
-    gateway.bring_to(target)
+    gateway.update_to(target)
     gateway.place.joinpath("current/program").unlink()
-    gateway.bring_to(target)
+    gateway.update_to(target)
     assert (gateway.measured.digest, gateway.measured.damage) == ("", "program is missing")
-    gateway.bring_to(replace(target, command="2"))
+    gateway.update_to(replace(target, command="2"))
     assert (gateway.measured.digest, gateway.measured.damage) == (target.payload, "")
 
 
@@ -186,17 +186,17 @@ def test_corrupt_release_remains_a_rollback_target(tmp_path: Path) -> None:
 def test_a_release_without_a_file_list_does_not_restart(tmp_path: Path, *, is_intact: bool) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"))
-    gateway.bring_to(target)
+    gateway.update_to(target)
     shutil.rmtree(gateway.place / ".lists")
     gateway.place.joinpath("running").unlink()
     if not is_intact:
         gateway.place.joinpath("current/program").write_text("changed")
 
-    gateway.bring_to(target)
+    gateway.update_to(target)
 
     assert not gateway.place.joinpath("running").exists()
     assert (gateway.measured.digest, gateway.measured.damage) == (target.payload * is_intact, "")
-    gateway.bring_to(replace(target, repair="1"))
+    gateway.update_to(replace(target, repair="1"))
     assert gateway.place.joinpath("running").exists() != is_intact
     assert gateway.measured.digest == target.payload
 
@@ -208,19 +208,19 @@ def test_existing_component_can_modify_its_release_until_writable_paths_are_set(
     restart = 'echo started >> "$DIRECTORY/current/log"'
     gateway = Gateway(tmp_path)
     first = Target(version="1.0", payload=gateway.store("program", "log"))
-    gateway.bring_to(first)
+    gateway.update_to(first)
     shutil.rmtree(gateway.place / ".lists")
     gateway = Gateway(tmp_path, RESTART=restart)
     if is_adopted:
-        gateway.bring_to(first)
+        gateway.update_to(first)
         gateway.place.joinpath("current/log").write_text("a line")
-        gateway.bring_to(first)
+        gateway.update_to(first)
         assert len(gateway.record.history) == 1
 
     second = Target(version="2.0", payload=gateway.store("program", "log", "new"))
-    assert gateway.bring_to(second)[0] == UpdateState.SUCCEEDED
+    assert gateway.update_to(second)[0] == UpdateState.SUCCEEDED
     assert (len(gateway.record.history), gateway.measured.digest) == (2, "")
 
     gateway = Gateway(tmp_path, RESTART=restart, MUTABLE="log")
-    gateway.bring_to(second)
+    gateway.update_to(second)
     assert (len(gateway.record.history), gateway.measured.digest) == (3, second.payload)

@@ -69,7 +69,7 @@ def test_health_that_cannot_be_recorded_is_unknown(
     host.run_for(6)
     assert report_health() == node_pb2.RUNTIME_HEALTH_UNKNOWN
 
-    disk.make_room()
+    disk.free_space()
     host.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
     assert report_health() == node_pb2.RUNTIME_HEALTH_OK
 

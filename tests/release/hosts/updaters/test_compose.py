@@ -207,10 +207,10 @@ def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it
 ) -> None:
     application, release = Application(start_process, shop.updater), shop.release("1")
     done = (UpdateState.SUCCEEDED, "")
-    assert application.bring_to(release, text="open") == done
+    assert application.update_to(release, text="open") == done
     assert application.after(lambda: shop.podman("rm", "--force", shop.container("web"))) == done
     assert shop.get("data/starts") == "11"
-    assert application.bring_to(release, text="wrong")[0] == UpdateState.FAILED
+    assert application.update_to(release, text="wrong")[0] == UpdateState.FAILED
     assert shop.get("config/page") == "open"
 
     shop.podman("volume", "create", "of-another")

@@ -129,7 +129,7 @@ def test_crashes_between_inspections_are_detected(updater: Updater, machine: Mac
 def test_recovers_from_a_kill_at_any_step(updater: Updater, place: Path, shared: Path) -> None:
     new = release(place, "2.0", GOOD + " # new")
     updater.do("stage", target=new)
-    for _ in updater.cut_at_every_step("apply", new, shared):
+    for _ in updater.interrupt_at_every_step("apply", new, shared):
         seen = updater.inspect()
         if seen["health"] == "ok":
             wait_until(partial(is_running, updater, seen["version"]), "what is reported runs")

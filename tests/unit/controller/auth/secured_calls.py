@@ -51,7 +51,7 @@ class Region:
         self.held = ReloadedCredentials(tree.controller("region-a"))
         self.authenticator = CertificateAuthenticator(self.held, self.controller.state, lambda: self.now)
 
-    def state_authority(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
+    def publish_ca(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
         """A parent's statement, as bootstrap makes it."""
         writer = by or self.controller
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
@@ -61,7 +61,7 @@ class Region:
         if writer.last_applied is not None:
             self.authenticator.on_commit(writer.last_applied)
 
-    def refusal(self, presented: Credentials | None) -> str:
+    def rejection_reason(self, presented: Credentials | None) -> str:
         with pytest.raises(ClientRejected) as exc_info:
             self.authenticator.authenticate(TlsCallContext(presented))
         return exc_info.value.reason

@@ -57,7 +57,7 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
     def state(*authorities: Mapping[str, IssuingCa]) -> None:
         for domain in old:
             stated = [authority[domain].certificate for authority in authorities]
-            region.state_authority(domain, *stated, by=region.root)
+            region.publish_ca(domain, *stated, by=region.root)
         region.controller.receive_from(region.root)
         region.authenticator.recheck()
 
@@ -81,26 +81,26 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
 def test_child_domain_clients_are_authenticated_once_their_ca_is_published(region: Region) -> None:
     zone = region.tree.authorities["edge-zone-a1"]
     node = issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")
-    assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert region.rejection_reason(node) == "CERTIFICATE_ISSUER_UNKNOWN"
     child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
-    region.state_authority("edge-zone-a1", zone.certificate)
+    region.publish_ca("edge-zone-a1", zone.certificate)
     assert region.authenticator.authenticate(TlsCallContext(node)).identity.name == "n1"
-    region.state_authority("edge-zone-a1")
-    assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
+    region.publish_ca("edge-zone-a1")
+    assert region.rejection_reason(node) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_certificates_of_a_retired_domain_are_rejected(region: Region) -> None:
     child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
-    region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
+    region.publish_ca("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     node = issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")
     assert region.authenticator.authenticate(TlsCallContext(node))
     retirement = authority_pb2.Retirement(domain="edge-zone-a1")
     key = retirement_key(retirement.domain)
     region.controller.submit(lambda proposal: proposal.write(*key, retirement, principal="user:a"))
-    assert region.refusal(node) == "DOMAIN_RETIRED"
+    assert region.rejection_reason(node) == "DOMAIN_RETIRED"
     namesake = create_child_ca(region.tree.authorities["region-a"], "edge-zone-a1", region.now)
     newcomer = region.tree.leaf("edge-zone-a1", Kind.CONTROLLER, "new", authority=namesake).read()
-    assert region.refusal(newcomer) == "DOMAIN_RETIRED"
+    assert region.rejection_reason(newcomer) == "DOMAIN_RETIRED"
 
 
 def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
@@ -108,25 +108,25 @@ def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
     zone = region.tree.authorities["edge-zone-a1"]
     child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     child_controller(region.controller, "edge-zone-a2-control", "edge-zone-a2")
-    region.state_authority("edge-zone-a1", zone.certificate)
-    region.state_authority("edge-zone-a2", region.tree.authorities["edge-zone-a2"].certificate)
+    region.publish_ca("edge-zone-a1", zone.certificate)
+    region.publish_ca("edge-zone-a2", region.tree.authorities["edge-zone-a2"].certificate)
     false = create_child_ca(zone, "edge-zone-a2", region.now)
     files = region.tree.leaf("edge-zone-a2", Kind.NODE, "n1", authority=false)
     assert files.read().verify(region.now)
-    assert region.refusal(files.read()) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert region.rejection_reason(files.read()) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_validity_is_checked_against_the_injected_clock(region: Region) -> None:
     presented = issue_leaf(region, "region-a", lifetime=timedelta(hours=1))
     assert region.authenticator.authenticate(TlsCallContext(presented))
     region.now += timedelta(hours=2)
-    assert region.refusal(presented) == "CERTIFICATE_EXPIRED"
+    assert region.rejection_reason(presented) == "CERTIFICATE_EXPIRED"
     region.now -= timedelta(days=30)
-    assert region.refusal(presented) == "CERTIFICATE_NOT_YET_VALID"
+    assert region.rejection_reason(presented) == "CERTIFICATE_NOT_YET_VALID"
 
 
 def test_client_without_certificate_is_rejected(region: Region) -> None:
-    assert region.refusal(None) == "CERTIFICATE_MISSING"
+    assert region.rejection_reason(None) == "CERTIFICATE_MISSING"
 
 
 async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Region) -> None:
@@ -140,12 +140,12 @@ async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Regio
 
 async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -> None:
     child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
-    region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
+    region.publish_ca("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     zone = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
     own = region.authenticator.authenticate(TlsCallContext(issue_leaf(region, "region-a")))
     with pytest.raises(ClientRejected) as exc_info:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
-            region.state_authority("edge-zone-a1")
+            region.publish_ca("edge-zone-a1")
             await asyncio.Event().wait()
     assert exc_info.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
 

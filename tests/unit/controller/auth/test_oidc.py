@@ -55,7 +55,7 @@ class Listener:
     def token(self, name: str = "alice", **claims: Any) -> str:
         return self.provider.token(name, at=self.now, **claims)
 
-    def refusal(self, *metadata: tuple[str, str | bytes]) -> str:
+    def rejection_reason(self, *metadata: tuple[str, str | bytes]) -> str:
         with pytest.raises(ClientRejected) as exc_info:
             self.people.authenticate(Call(*metadata))
         return exc_info.value.reason
@@ -85,10 +85,10 @@ def test_authorization_scheme_is_case_insensitive(listener: Listener, scheme: st
 
 def test_anything_but_a_single_token_is_rejected(listener: Listener) -> None:
     good = listener.token()
-    assert listener.refusal() == "TOKEN_MISSING"
+    assert listener.rejection_reason() == "TOKEN_MISSING"
     for entry in (good, f"Basic {good}", "Bearer", "", "Bearer \u00fc", b"Bearer \xff"):
-        assert listener.refusal(("authorization", entry)) == "TOKEN_MALFORMED"
-    assert listener.refusal(authorization_header(good), authorization_header(good)) == "TOKEN_MALFORMED"
+        assert listener.rejection_reason(("authorization", entry)) == "TOKEN_MALFORMED"
+    assert listener.rejection_reason(authorization_header(good), authorization_header(good)) == "TOKEN_MALFORMED"
 
 
 def test_expired_token_is_validated_again(listener: Listener) -> None:
@@ -96,7 +96,7 @@ def test_expired_token_is_validated_again(listener: Listener) -> None:
     first, second = (listener.people.authenticate(Call(authorization_header(token))) for _ in range(2))
     assert first.groups is second.groups
     listener.now += timedelta(minutes=10, seconds=6)
-    assert listener.refusal(authorization_header(token)) == "TOKEN_EXPIRED"
+    assert listener.rejection_reason(authorization_header(token)) == "TOKEN_EXPIRED"
 
 
 def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:

@@ -45,7 +45,7 @@ class RevocationHarness:
     def __init__(self, tree: CertificateTree) -> None:
         self.region = Region(tree)
         self.zone = child_controller(self.region.controller, f"{ZONE}-control", ZONE)
-        self.region.state_authority(ZONE, tree.authorities[ZONE].certificate)
+        self.region.publish_ca(ZONE, tree.authorities[ZONE].certificate)
         self.revocations = Revocations(self.region.controller.state, self.now_ms)
         monitor = RevokedCallerMonitor(self.now_ms)
         self.revoked_callers = monitor.callers
@@ -99,7 +99,7 @@ def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(harnes
     harness.revoke(ZONE, fingerprint=fingerprint(first.leaf))
     harness.revoke(ZONE, by=harness.zone, serial_number=f"{second.leaf.serial_number:x}")
     for shown in (first, second):
-        assert harness.region.refusal(shown) == "CERTIFICATE_REVOKED"
+        assert harness.region.rejection_reason(shown) == "CERTIFICATE_REVOKED"
     assert harness.call(third).identity.name == "n1"
 
 
@@ -115,7 +115,7 @@ def test_identity_revocation_affects_only_earlier_certificates(harness: Revocati
     old, other = harness.node(), harness.node("n2")
     harness.region.now = made_at + timedelta(minutes=1)
     harness.revoke(ZONE, identity=identity("node:n1", harness.region.now))
-    assert harness.region.refusal(old) == "CERTIFICATE_REVOKED"
+    assert harness.region.rejection_reason(old) == "CERTIFICATE_REVOKED"
     assert harness.call(other).identity.name == "n2"
     assert harness.call(harness.node(at=harness.region.now + timedelta(seconds=1)))
 
@@ -126,7 +126,7 @@ def test_revoking_a_ca_revokes_all_certificates_under_it(harness: RevocationHarn
     harness.call(node)
     authority = harness.region.tree.authorities[ZONE].certificate
     harness.revoke("region-a", fingerprint=fingerprint(authority))
-    assert harness.region.refusal(node) == "CERTIFICATE_REVOKED"
+    assert harness.region.rejection_reason(node) == "CERTIFICATE_REVOKED"
     assert harness.call(own).identity.name == "alice"
 
 
@@ -155,7 +155,7 @@ def test_revoked_caller_is_tracked_until_it_stops_retrying(harness: RevocationHa
     now = harness.region.now
     harness.revoke(ZONE, identity=identity("node:n1", now + timedelta(seconds=1)))
     for _ in range(2):
-        harness.region.refusal(shown)
+        harness.region.rejection_reason(shown)
         harness.region.now += timedelta(seconds=30)
     (revoked_caller,) = harness.revoked_callers.recent()
     assert (revoked_caller.domain, revoked_caller.principal) == (ZONE, "node:n1")
@@ -220,14 +220,14 @@ def test_reencoding_a_certificate_does_not_evade_its_revocation(harness: Revocat
     successors = [renew_credentials(harness, encoding) for encoding in encodings]
     harness.revoke(ZONE, fingerprint=harness.call(encodings[seen]).fingerprint)
     for candidate in (*encodings, *successors):
-        assert harness.region.refusal(candidate) == "CERTIFICATE_REVOKED"
+        assert harness.region.rejection_reason(candidate) == "CERTIFICATE_REVOKED"
 
 
 def test_third_party_certificate_can_be_revoked_by_its_plain_hash(harness: RevocationHarness) -> None:
     issued = reencode(harness.node())
     harness.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
     for candidate in (issued, renew_credentials(harness, issued)):
-        assert harness.region.refusal(candidate) == "CERTIFICATE_REVOKED"
+        assert harness.region.rejection_reason(candidate) == "CERTIFICATE_REVOKED"
 
 
 def test_renewal_does_not_evade_identity_revocation(harness: RevocationHarness) -> None:
@@ -237,7 +237,7 @@ def test_renewal_does_not_evade_identity_revocation(harness: RevocationHarness) 
     late = renew_credentials(harness, first)
     harness.revoke(ZONE, identity=identity("node:n1", made_at + timedelta(minutes=1)))
     harness.region.now += timedelta(hours=2)
-    assert harness.region.refusal(late) == "CERTIFICATE_REVOKED"
+    assert harness.region.rejection_reason(late) == "CERTIFICATE_REVOKED"
     assert harness.call(harness.node(at=harness.region.now)), "what is issued anew is good"
 
 
@@ -276,7 +276,7 @@ def reissue_zone_ca(harness: RevocationHarness) -> str:
     authorities = harness.region.tree.authorities
     old = authorities[ZONE].certificate
     new = authorities["region-a"].issue_successor(old.public_key(), old, harness.region.now)
-    harness.region.state_authority(ZONE, new)
+    harness.region.publish_ca(ZONE, new)
     return fingerprint(new)
 
 
@@ -308,8 +308,8 @@ async def test_withdrawing_a_ca_during_a_recheck_aborts_all_its_rpcs(
     harness: RevocationHarness, calls: list[asyncio.Task[str]]
 ) -> None:
     harness.region.authenticator.recheck()
-    harness.region.state_authority(ZONE)
-    assert harness.region.refusal(harness.node()) == "CERTIFICATE_ISSUER_UNKNOWN"
+    harness.region.publish_ca(ZONE)
+    assert harness.region.rejection_reason(harness.node()) == "CERTIFICATE_ISSUER_UNKNOWN"
     reasons = await asyncio.wait_for(asyncio.gather(*calls), 60)
     assert set(reasons) == {"CERTIFICATE_ISSUER_UNKNOWN"}
 
@@ -340,7 +340,7 @@ async def test_new_ca_of_another_domain_rechecks_no_calls(
     check = Mock()
     harness.region.authenticator.checks.append(check)
     child_controller(harness.region.controller, "sibling-control", "sibling")
-    harness.region.state_authority("sibling")
+    harness.region.publish_ca("sibling")
     check.assert_not_called()
 
 
@@ -364,7 +364,7 @@ def test_cached_identities_match_a_full_verification_after_ca_changes(
         if is_reissued:
             reissue_zone_ca(watched)
         else:
-            region.state_authority(domain)
+            region.publish_ca(domain)
         cached = region.authenticator
         fresh = CertificateAuthenticator(cached.credentials, region.controller.state, cached.now)
         for client in clients:

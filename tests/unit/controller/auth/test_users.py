@@ -47,7 +47,7 @@ class Region:
     def leaf(self, domain: str = "region-a", kind: Kind = Kind.USER) -> Credentials:
         return self.tree.leaf(domain, kind, "alice").read()
 
-    def refusal(self, token: str) -> str:
+    def rejection_reason(self, token: str) -> str:
         with pytest.raises(ClientRejected) as exc_info:
             self.people.authenticate(Call(token))
         return exc_info.value.reason
@@ -64,20 +64,20 @@ def test_token_authenticates_the_certificate_owner_for_an_hour(region: Region) -
     assert (proof.principal, proof.domain) == ("user:alice", "global")
     assert proof.not_after - region.now <= MAX_TOKEN_LIFETIME + timedelta(minutes=1)
     region.now += MAX_TOKEN_LIFETIME + timedelta(minutes=2)
-    assert region.refusal(token) == "TOKEN_EXPIRED"
+    assert region.rejection_reason(token) == "TOKEN_EXPIRED"
 
 
 def test_token_is_valid_in_only_one_domain(region: Region) -> None:
     token = sign_token(region.leaf(), "region-b", region.now)
-    assert region.refusal(token) == "TOKEN_AUDIENCE_MISMATCH"
+    assert region.rejection_reason(token) == "TOKEN_AUDIENCE_MISMATCH"
 
 
 def test_machine_and_untrusted_certificates_are_rejected(region: Region) -> None:
     machine = sign_token(region.leaf(kind=Kind.NODE), "region-a", region.now)
-    assert region.refusal(machine) == "TOKEN_IDENTITY_MISSING"
+    assert region.rejection_reason(machine) == "TOKEN_IDENTITY_MISSING"
     stranger = sign_token(region.leaf("region-b"), "region-a", region.now)
-    assert region.refusal(stranger) == "CERTIFICATE_ISSUER_UNKNOWN"
-    assert region.refusal("eyJhbGciOiJFUzI1NiJ9.e30.") == "TOKEN_ISSUER_UNKNOWN"
+    assert region.rejection_reason(stranger) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert region.rejection_reason("eyJhbGciOiJFUzI1NiJ9.e30.") == "TOKEN_ISSUER_UNKNOWN"
 
 
 def test_token_is_rejected_if_its_certificate_is_rejected(region: Region) -> None:
@@ -86,14 +86,14 @@ def test_token_is_rejected_if_its_certificate_is_rejected(region: Region) -> Non
 
     token = sign_token(region.leaf(), "region-a", region.now)
     region.certificates.checks.append(revoke)
-    assert region.refusal(token) == "CERTIFICATE_REVOKED"
+    assert region.rejection_reason(token) == "CERTIFICATE_REVOKED"
 
 
 def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
     """Certificates are no secrets: whoever has seen one can put it in a token."""
     seen, own = region.leaf(), region.leaf()
     forged = sign_token(replace(own, certificates=seen.certificates), "region-a", region.now)
-    assert region.refusal(forged) == "TOKEN_SIGNATURE_INVALID"
+    assert region.rejection_reason(forged) == "TOKEN_SIGNATURE_INVALID"
 
 
 def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region) -> None:
@@ -104,7 +104,7 @@ def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region
     def signed(key: Any, algorithm: str, more: dict[str, Any]) -> str:
         return jwt.encode(claims | more, key, algorithm, {**header, "alg": algorithm})
 
-    assert region.refusal(signed(held.key, "ES256", {"exp": claims["exp"] + 1})) == "TOKEN_LIFETIME_TOO_LONG"
+    assert region.rejection_reason(signed(held.key, "ES256", {"exp": claims["exp"] + 1})) == "TOKEN_LIFETIME_TOO_LONG"
     shared = base64.b64encode(to_der(held.leaf))
-    assert region.refusal(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
-    assert region.refusal(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
+    assert region.rejection_reason(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
+    assert region.rejection_reason(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"

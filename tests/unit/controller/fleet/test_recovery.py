@@ -22,7 +22,7 @@ def reconcile(at: MemoryController) -> None:
 
 
 def report_restore(child: MemoryController, parent: MemoryController) -> None:
-    child.go_on_after(child.identity.incarnation)
+    child.continue_after_incarnation(child.identity.incarnation)
     reconcile(child)
     parent.receive_from(child)
 

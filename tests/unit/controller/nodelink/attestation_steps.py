@@ -43,7 +43,7 @@ async def set_attestation_policy(
 
 
 async def receive_challenge(agent: ScriptedAgent) -> bytes:
-    frame = await agent.hear("attestation_challenge")
+    frame = await agent.receive("attestation_challenge")
     assert frame.fence.controller == CONTROLLER
     return bytes(frame.attestation_challenge.nonce)
 
@@ -75,8 +75,8 @@ def attestation_state(controller: Controller, node: str = "n1") -> int:
 async def connect_attested_agent(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
     """Connects an agent and completes one successful attestation."""
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
+    await agent.handshake()
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
     await until(lambda: attestation_state(controller))
     return agent
 

@@ -21,7 +21,7 @@ def directory(tmp_path: Path) -> ControllerDirectory:
 @pytest.fixture
 async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller]:
     """The root's controller, leader of its log, with the node n1."""
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         yield controller
 
@@ -30,7 +30,7 @@ async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller
 async def relay(controller: Controller) -> ScriptedRelay:
     """A relay that was welcomed."""
     relay = ScriptedRelay(controller)
-    await relay.greet()
+    await relay.handshake()
     return relay
 
 

@@ -15,10 +15,10 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_re
 @pytest.fixture
 async def behind(controller: Controller, relay: ScriptedRelay) -> None:
     """Connects the node n1 through the relay, and disconnects it again."""
-    await relay.bring(0, "n1")
+    await relay.connect_node(0, "n1")
     await recorded_of(controller, "n1")
     await relay.close(0)
-    assert (await relay.hear_node(0)).HasField("closed")
+    assert (await relay.receive_for_node(0)).HasField("closed")
 
 
 def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1", **fields: Any) -> relay_pb2.Deposit:
@@ -28,5 +28,5 @@ def deposit(*reports: nodelink_pb2.Report, node: str = "n1", source: str = "s-n1
 
 
 async def send_buffered_reports(relay: ScriptedRelay, buffered: relay_pb2.Deposit) -> Any:
-    await relay.say(deposit=buffered)
-    return await relay.hear_kind("deposit")
+    await relay.send(deposit=buffered)
+    return await relay.receive_kind("deposit")

@@ -52,7 +52,7 @@ class ScriptedAgent:
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(controller.channel_as(shown))
         self.call = stub.Connect()
 
-    async def say(self, **frame: Any) -> None:
+    async def send(self, **frame: Any) -> None:
         await self.call.write(nodelink_pb2.ConnectRequest(**frame))
 
     def hello(self, **fields: Any) -> nodelink_pb2.AgentHello:
@@ -60,20 +60,20 @@ class ScriptedAgent:
         fields.setdefault("public_key", self.key.public_key)
         return nodelink_pb2.AgentHello(node=self.node, **fields)
 
-    async def greet(self, *, answers: bool = True, **fields: Any) -> Any:
+    async def handshake(self, *, answers: bool = True, **fields: Any) -> Any:
         """Sends the handshake, and the proof if it is asked for. Returns the controller's answer.
 
         With `answers`, an empty frame answers a welcome. Unlike a heartbeat, it gets no answer itself.
         """
-        await self.say(hello=self.hello(**fields))
-        answer = await self.hear()
+        await self.send(hello=self.hello(**fields))
+        answer = await self.receive()
         if answer is None or not answer.HasField("challenge"):
             return answer
-        await self.say(proof=self.proof(answer))
-        welcome = await self.hear()
+        await self.send(proof=self.proof(answer))
+        welcome = await self.receive()
         self.token = welcome.welcome.session_token if welcome is not None else b""
         if self.token and answers:
-            await self.say()
+            await self.send()
         return welcome
 
     def proof(self, challenge: nodelink_pb2.ConnectResponse) -> nodelink_pb2.AgentProof:
@@ -82,8 +82,8 @@ class ScriptedAgent:
 
     async def replay(self, first: int, *reports: nodelink_pb2.Report) -> None:
         """Waits for its turn, and sends the whole backlog in one chunk."""
-        await self.hear("replay_turn")
-        await self.say(replay_chunk=self.chunk(first, *reports))
+        await self.receive("replay_turn")
+        await self.send(replay_chunk=self.chunk(first, *reports))
 
     def chunk(self, first: int, *reports: nodelink_pb2.Report) -> nodelink_pb2.ReplayChunk:
         """Returns a replay in one signed chunk. Reports are numbered from `first`."""
@@ -99,12 +99,12 @@ class ScriptedAgent:
         )
 
     async def report(self, sequence: int, **body: Any) -> None:
-        await self.say(report=nodelink_pb2.Report(sequence=sequence, **body))
+        await self.send(report=nodelink_pb2.Report(sequence=sequence, **body))
 
     async def report_version(self, sequence: int, version: str) -> None:
         await self.report(sequence, actual_state=node_pb2.ActualState(components=running_app(version)))
 
-    async def hear(self, kind: str = "") -> Any:
+    async def receive(self, kind: str = "") -> Any:
         """Returns the next frame, or the next one of `kind`."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
@@ -114,7 +114,7 @@ class ScriptedAgent:
                 if not kind or frame.WhichOneof("kind") == kind:
                     return frame
 
-    async def hears_nothing_for(self, seconds: float) -> bool:
+    async def is_silent_for(self, seconds: float) -> bool:
         """Returns whether only answers to heartbeats arrive for a while. Ends the stream."""
         try:
             async with asyncio.timeout(seconds):
@@ -123,7 +123,7 @@ class ScriptedAgent:
             return True
         return frame is grpc.aio.EOF
 
-    def vanish(self) -> None:
+    def disconnect(self) -> None:
         self.call.cancel()
 
 
@@ -170,13 +170,13 @@ class ScriptedRelay:
         self.call = stub.Connect()
         self.waiting: list[relay_pb2.RelayedResponse] = []
 
-    async def say(self, **frame: Any) -> None:
+    async def send(self, **frame: Any) -> None:
         await self.call.write(relay_pb2.RelayLinkServiceConnectRequest(**frame))
 
-    async def greet(self) -> Any:
+    async def handshake(self) -> Any:
         """Sends the handshake, and returns the answer."""
-        await self.say(hello=relay_pb2.RelayHello(relay=self.relay, source=self.source))
-        return await self.hear()
+        await self.send(hello=relay_pb2.RelayHello(relay=self.relay, source=self.source))
+        return await self.receive()
 
     async def request(self, index: int, **frame: Any) -> None:
         """Sends a message of one node."""
@@ -187,9 +187,9 @@ class ScriptedRelay:
         batch = relay_pb2.RequestBatch()
         for index, request in frames:
             batch.requests.add(node=index, request=request)
-        await self.say(requests=batch)
+        await self.send(requests=batch)
 
-    async def bring(
+    async def connect_node(
         self,
         index: int,
         node: str,
@@ -205,13 +205,13 @@ class ScriptedRelay:
         fields = {"run": uuid.uuid4().hex, "source": source or f"s-{node}", **fields}
         hello = nodelink_pb2.AgentHello(node=node, public_key=key.public_key, **fields)
         await self.request(index, hello=hello)
-        answer = (await self.hear_node(index)).response
+        answer = (await self.receive_for_node(index)).response
         if not answer.HasField("challenge"):
             return answer
         words = (answer.fence.controller, node, hello.source, hello.run)
         proof = sign_challenge(key, vouching, words, answer.challenge.nonce)
         await self.request(index, proof=proof)
-        answer = (await self.hear_node(index)).response
+        answer = (await self.receive_for_node(index)).response
         if answer.HasField("welcome"):
             await self.requests((index, nodelink_pb2.ConnectRequest()))
         return answer
@@ -220,36 +220,36 @@ class ScriptedRelay:
         """Reports that a node has disconnected."""
         batch = relay_pb2.RequestBatch()
         batch.requests.add(node=index, closed=relay_pb2.StreamClosed())
-        await self.say(requests=batch)
+        await self.send(requests=batch)
 
-    async def hear(self) -> Any:
+    async def receive(self) -> Any:
         """Returns the next message, or None at the end of the stream."""
         async with asyncio.timeout(DEADLINE_S):
             message = await self.call.read()
             return None if message is grpc.aio.EOF else message
 
-    async def hear_node(self, index: int) -> relay_pb2.RelayedResponse:
+    async def receive_for_node(self, index: int) -> relay_pb2.RelayedResponse:
         """Returns the next frame for one node. Frames for others are kept."""
         while True:
             for frame in self.waiting:
                 if frame.node == index:
                     self.waiting.remove(frame)
                     return frame
-            message = await self.hear()
+            message = await self.receive()
             assert message is not None, "the stream ended"
             assert message.WhichOneof("kind") != "goodbye", message
             self.waiting += message.responses.responses
 
-    async def hear_kind(self, kind: str) -> Any:
+    async def receive_kind(self, kind: str) -> Any:
         """Returns the next message of a kind. Frames for nodes are kept."""
         while True:
-            message = await self.hear()
+            message = await self.receive()
             assert message is not None, "the stream ended"
             self.waiting += message.responses.responses
             if message.WhichOneof("kind") == kind:
                 return getattr(message, kind)
 
-    def vanish(self) -> None:
+    def disconnect(self) -> None:
         self.call.cancel()
 
 

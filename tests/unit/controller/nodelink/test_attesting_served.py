@@ -72,15 +72,15 @@ async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(co
 
 async def test_no_challenge_is_sent_without_requirements(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    assert await agent.hears_nothing_for(0.3)
+    await agent.handshake()
+    assert await agent.is_silent_for(0.3)
 
 
 async def test_new_policy_challenges_connected_nodes_immediately(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await set_attestation_policy(controller, "program")
-    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent)))
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent)))
     await until(lambda: attestation_state(controller) == VERIFIED)
 
 
@@ -90,14 +90,14 @@ async def test_repeated_success_is_recorded_only_when_triggered(controller: Cont
     before = controller.replica.state.next_offset
     # The same agent process reconnects. It is challenged again, and its statement is unchanged.
     again = ScriptedAgent(controller, run=agent.run)
-    await again.greet()
-    await again.say(attestation=agent_statement(again, await receive_challenge(again)))
-    await again.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    await again.hear("heartbeat_ack")
+    await again.handshake()
+    await again.send(attestation=agent_statement(again, await receive_challenge(again)))
+    await again.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await again.receive("heartbeat_ack")
     written = [entry.transition_time for entry in [get_attestation(controller)]]
     assert controller.replica.state.next_offset == before
     await request_attestation(controller)
-    await again.say(attestation=agent_statement(again, await receive_challenge(again)))
+    await again.send(attestation=agent_statement(again, await receive_challenge(again)))
     await until(lambda: get_attestation(controller).HasField("trigger_time"))
     assert get_attestation(controller).renewal
     assert [get_attestation(controller).transition_time] == written
@@ -107,7 +107,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(controller
     await set_attestation_policy(controller, "program", on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE)
     agent = await connect_attested_agent(controller)
     await request_attestation(controller)
-    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
     await until(lambda: attestation_state(controller) == FAILED)
     finding = get_attestation(controller).findings[0]
     assert (finding.register, finding.reason) == ("program", attestation_pb2.FINDING_REASON_BASELINE_MISMATCH)
@@ -124,7 +124,7 @@ async def test_different_attester_key_fails(controller: Controller) -> None:
     agent = await connect_attested_agent(controller)
     await request_attestation(controller)
     other = Ed25519Signer.generate()
-    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), key=other))
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), key=other))
     await until(lambda: attestation_state(controller) == FAILED)
     assert get_attestation(controller).reason == "OTHER_KEY"
 
@@ -133,7 +133,7 @@ async def test_different_attester_key_fails(controller: Controller) -> None:
 async def test_invalid_statement_is_rejected_and_audited(controller: Controller, wrong: str) -> None:
     await set_attestation_policy(controller, "program")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     nonce = await receive_challenge(agent)
     statement = agent_statement(agent, nonce)
     match wrong:
@@ -149,24 +149,24 @@ async def test_invalid_statement_is_rejected_and_audited(controller: Controller,
             statement.registers[0].events[0].digest = CHANGED
         case "scheme":
             statement.scheme = "tpm2"
-    await agent.say(attestation=statement)
+    await agent.send(attestation=statement)
     reasons = {"nonce": "UNSOLICITED", "parts": "PARTS_CONTRADICT", "scheme": "SCHEME_UNKNOWN"}
     await until(lambda: audited_denials(controller))
     assert [denial.reason for denial in audited_denials(controller)] == [reasons.get(wrong, "BAD_SIGNATURE")]
     assert attestation_state(controller) == 0
     if wrong == "nonce":
         # A statement that answers nothing uses up nothing.
-        await agent.say(attestation=agent_statement(agent, nonce))
+        await agent.send(attestation=agent_statement(agent, nonce))
         await until(lambda: attestation_state(controller) == VERIFIED)
 
 
 async def test_replayed_statement_is_rejected(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     statement = agent_statement(agent, await receive_challenge(agent))
-    await agent.say(attestation=statement)
-    await agent.say(attestation=statement)
+    await agent.send(attestation=statement)
+    await agent.send(attestation=statement)
     await until(lambda: audited_denials(controller))
     assert [denial.reason for denial in audited_denials(controller)] == ["REPLAYED"]
     assert attestation_state(controller) == VERIFIED
@@ -175,12 +175,12 @@ async def test_replayed_statement_is_rejected(controller: Controller) -> None:
 async def test_statement_for_an_earlier_link_is_rejected(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     first = ScriptedAgent(controller)
-    await first.greet()
+    await first.handshake()
     statement = agent_statement(first, await receive_challenge(first))
     second = ScriptedAgent(controller, run=first.run)
-    await second.greet()
+    await second.handshake()
     await receive_challenge(second)
-    await second.say(attestation=statement)
+    await second.send(attestation=statement)
     await until(lambda: audited_denials(controller))
     assert [denial.reason for denial in audited_denials(controller)] == ["LATE"]
     assert attestation_state(controller) == 0
@@ -189,30 +189,30 @@ async def test_statement_for_an_earlier_link_is_rejected(controller: Controller)
 async def test_flood_of_rejected_statements_is_audited_once(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_challenge(agent)
     for number in range(200):
-        await agent.say(attestation=agent_statement(agent, number.to_bytes(32, "big")))
-    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    await agent.hear("heartbeat_ack")
+        await agent.send(attestation=agent_statement(agent, number.to_bytes(32, "big")))
+    await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await agent.receive("heartbeat_ack")
     await until(lambda: audited_denials(controller))
     assert len(audited_denials(controller)) == 1
 
 
 async def test_a_node_that_does_not_answer_is_unknown(directory: ControllerDirectory) -> None:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         await set_attestation_policy(controller, "program")
         agent = ScriptedAgent(controller)
-        await agent.greet()
+        await agent.handshake()
         nonce = await receive_challenge(agent)
         # Without a heartbeat, the link would time out together with the challenge.
         await controller.clock.advance(seconds=CHALLENGE_TTL_S / 2)
-        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+        await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
         await until(lambda: attestation_state(controller) == UNKNOWN)
         assert get_attestation(controller).reason == "NO_ANSWER"
         await controller.clock.advance(seconds=3)
-        await agent.say(attestation=agent_statement(agent, nonce))
+        await agent.send(attestation=agent_statement(agent, nonce))
         await until(lambda: audited_denials(controller))
         assert [denial.reason for denial in audited_denials(controller)] == ["LATE"]
 
@@ -220,13 +220,13 @@ async def test_a_node_that_does_not_answer_is_unknown(directory: ControllerDirec
 async def test_a_locked_node_is_challenged_once_it_is_reconciled(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     agent = ScriptedAgent(controller)
-    await agent.greet(oldest_report=1, backlog_reports=1)
+    await agent.handshake(oldest_report=1, backlog_reports=1)
     report = nodelink_pb2.Report()
     report.actual_state.components.add(name="app", version="1.0")
     await agent.replay(1, report)
     kinds: list[str] = []
     while not kinds or kinds[-1] != "attestation_challenge":
-        frame = await agent.hear()
+        frame = await agent.receive()
         kinds.append(frame.WhichOneof("kind"))
     assert kinds.index("lock_released") < kinds.index("attestation_challenge")
 
@@ -234,9 +234,9 @@ async def test_a_locked_node_is_challenged_once_it_is_reconciled(controller: Con
 async def test_a_node_attests_through_a_relay(controller: Controller) -> None:
     await set_attestation_policy(controller, "program")
     relay = ScriptedRelay(controller)
-    await relay.greet()
-    await relay.bring(1, "n1", run="r-1")
-    frame = (await relay.hear_node(1)).response
+    await relay.handshake()
+    await relay.connect_node(1, "n1", run="r-1")
+    frame = (await relay.receive_for_node(1)).response
     nonce = frame.attestation_challenge.nonce
     await relay.request(1, attestation=signed_statement(nonce, "n1", "s-n1", "r-1"))
     await until(lambda: attestation_state(controller) == VERIFIED)
@@ -245,7 +245,7 @@ async def test_a_node_attests_through_a_relay(controller: Controller) -> None:
 async def test_verification_expires(controller: Controller) -> None:
     await set_attestation_policy(controller, "program", interval=Duration(seconds=10), max_age=Duration(seconds=20))
     agent = await connect_attested_agent(controller)
-    agent.vanish()
+    agent.disconnect()
     later = get_attestation(controller)
     later.expire_time.CopyFrom(later.last_verified_time)
     await controller.submit(
@@ -271,12 +271,12 @@ async def test_temporary_clock_jump_does_not_expire_a_verification(
 
 
 async def test_measurements_accepted_by_digest_pass_verification(directory: ControllerDirectory) -> None:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         await set_attestation_policy(controller, "program")
         agent = await connect_attested_agent(controller)
         await request_attestation(controller)
-        await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+        await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
         await until(lambda: attestation_state(controller) == FAILED)
         await controller.stub.AcceptMeasurements(
             attestation_pb2.AcceptMeasurementsRequest(
@@ -285,7 +285,7 @@ async def test_measurements_accepted_by_digest_pass_verification(directory: Cont
                 reason="the new release",
             )
         )
-        await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
+        await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=CHANGED))
         await until(lambda: attestation_state(controller) == VERIFIED)
 
 
@@ -293,7 +293,7 @@ async def test_real_agent_attests_and_a_missing_measured_file_is_detected(tmp_pa
     file = tmp_path / "policy.json"
     file.write_text("{}")
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await set_attestation_policy(controller, "agent.program", "files", "packages")
         async with running_agent(tmp_path / "agent", controller.address, measured_files=(str(file),)):
             await until(lambda: attestation_state(controller, NODE) == VERIFIED)
@@ -313,7 +313,7 @@ async def test_packages_register_does_not_depend_on_the_running_kernel(
 ) -> None:
     packages = Packages((DebianPackage("oak", "amd64", "1"),), running_kernel="6.1.0-17-amd64")
     monkeypatch.setattr(SyntheticHost, "packages", lambda _: packages)
-    async with ControllerDirectory(tmp_path / "controller", enrollment="open").served() as controller:
+    async with ControllerDirectory(tmp_path / "controller", enrollment="open").serve() as controller:
         await set_attestation_policy(controller, "packages")
         async with running_agent(tmp_path / "agent", controller.address):
             await until(lambda: attestation_state(controller, NODE) == VERIFIED)

@@ -50,34 +50,34 @@ def counts(controller: Controller) -> Any:
 
 async def live(controller: Controller, reports: list[Report], source: str = "s1") -> None:
     agent = ScriptedAgent(controller, source=source, run="one")
-    assert (await agent.greet()).welcome.reports_acknowledged == reports[0].sequence - 1
+    assert (await agent.handshake()).welcome.reports_acknowledged == reports[0].sequence - 1
     for report in reports:
-        await agent.say(report=report)
-    while (await agent.hear("report_ack")).report_ack.sequence < reports[-1].sequence:
+        await agent.send(report=report)
+    while (await agent.receive("report_ack")).report_ack.sequence < reports[-1].sequence:
         pass
     await leave(controller, agent)
 
 
 async def replay_reports(controller: Controller, reports: list[Report]) -> None:
     agent, first = ScriptedAgent(controller, run="one"), reports[0].sequence
-    await agent.greet(backlog_reports=len(reports), oldest_report=first)
+    await agent.handshake(backlog_reports=len(reports), oldest_report=first)
     await agent.replay(first, *reports)
-    await agent.hear("lock_released")
+    await agent.receive("lock_released")
     await leave(controller, agent)
 
 
 async def deposited(controller: Controller, reports: list[Report]) -> None:
     relay = ScriptedRelay(controller)
-    await relay.greet()
-    await relay.bring(0, "n1", "s1")
+    await relay.handshake()
+    await relay.connect_node(0, "n1", "s1")
     await recorded_of(controller, "n1")
     await relay.close(0)
-    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=sign_report_batch("n1", "s1", *reports)))
-    assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
+    await relay.send(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=sign_report_batch("n1", "s1", *reports)))
+    assert (await relay.receive_kind("deposit")).sequence == reports[-1].sequence
 
 
 async def leave(controller: Controller, agent: ScriptedAgent) -> None:
-    agent.vanish()
+    agent.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
 
 
@@ -125,12 +125,12 @@ async def test_invalid_values_do_not_reach_the_log(controller: Controller, send:
 
 
 async def test_new_link_source_or_leader_does_not_refill_the_budget(directory: ControllerDirectory) -> None:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         await live(controller, events(20))
         written = reports_written(controller)
         await replay_reports(controller, events(20, first=21))
-    async with directory.served("r2") as controller:
+    async with directory.serve("r2") as controller:
         await live(controller, events(20, first=41))
         await live(controller, events(20), source="another")
         assert reports_written(controller) == written
@@ -142,9 +142,9 @@ async def test_drop_counters_cannot_flood_the_log(controller: Controller, monkey
     await replay_reports(controller, events(20))
     before = counts(controller)
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    await agent.say(report=events(1, first=21)[0])
-    assert await agent.hears_nothing_for(0.3)
+    await agent.handshake()
+    await agent.send(report=events(1, first=21)[0])
+    assert await agent.is_silent_for(0.3)
     assert counts(controller) == before
 
 
@@ -157,29 +157,29 @@ async def test_dropped_large_reports_are_not_delayed_individually(
 
 
 async def test_failover_does_not_truncate_a_long_offline_backlog(directory: ControllerDirectory) -> None:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         await was_last_heard(controller, DAY_MS)
         await replay_reports(controller, events(300))
-    async with directory.served("r2") as controller:
+    async with directory.serve("r2") as controller:
         await replay_reports(controller, events(300, first=301))
         assert (reports_written(controller), counts(controller)) == (600, None)
 
 
 async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(directory: ControllerDirectory) -> None:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         relay = ScriptedRelay(controller)
-        await relay.greet()
-        await relay.bring(0, "n1", "s1")
+        await relay.handshake()
+        await relay.connect_node(0, "n1", "s1")
         await recorded_of(controller, "n1")
         await was_last_heard(controller, DAY_MS)
-    async with directory.served("r2") as controller:
+    async with directory.serve("r2") as controller:
         relay = ScriptedRelay(controller)
-        await relay.greet()
+        await relay.handshake()
         batch = sign_report_batch("n1", "s1", *events(64))
-        await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
-        assert (await relay.hear_kind("deposit")).sequence == 64
+        await relay.send(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
+        assert (await relay.receive_kind("deposit")).sequence == 64
         await replay_reports(controller, events(300, first=65))
         assert (reports_written(controller), counts(controller)) == (364, None)
 
@@ -199,7 +199,7 @@ async def test_node_without_a_backlog_accumulates_no_credit(controller: Controll
 
 
 async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path: Path) -> None:
-    async with ControllerDirectory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as controller:
+    async with ControllerDirectory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).serve() as controller:
         await controller.create_node("n1")
         states = [node_pb2.ActualState(components=running_app(version, {"text": "x" * 60_000})) for version in "123"]
         await replay_reports(controller, [Report(sequence=1, actual_state=state) for state in states])
@@ -210,35 +210,35 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
 async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(controller: Controller) -> None:
     chunks = [random.randbytes(20_000) for _ in range(5)]
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await agent.report(1, inventory=inventory(*chunks, b"never sent"))
-    await agent.hear("want_values")
+    await agent.receive("want_values")
     for chunk in chunks:
-        await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(chunk), data=chunk))
-    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat())
-    await agent.hear("heartbeat_ack")
+        await agent.send(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(chunk), data=chunk))
+    await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat())
+    await agent.receive("heartbeat_ack")
     assert len(controller.host.node_links.link_manager.blobs.digests()) == 1
 
 
 async def test_handshakes_that_record_new_keys_are_limited(controller: Controller) -> None:
     for _ in range(5):
         agent = ScriptedAgent(controller, run="one")
-        await agent.say(hello=agent.hello())
-        proof = agent.proof(await agent.hear())
+        await agent.send(hello=agent.hello())
+        proof = agent.proof(await agent.receive())
         proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=random.randbytes(32)))
-        await agent.say(proof=proof)
-        answer = await agent.hear()
+        await agent.send(proof=proof)
+        answer = await agent.receive()
     assert answer.goodbye.reason == nodelink_pb2.LINK_END_BUSY
     assert answer.goodbye.retry_after.seconds > 0
 
 
 async def test_extreme_numbers_in_hello_and_heartbeat_are_tolerated(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    assert (await agent.greet(backlog_reports=2**64 - 1)).HasField("welcome")
+    assert (await agent.handshake(backlog_reports=2**64 - 1)).HasField("welcome")
     heartbeat = nodelink_pb2.AgentHeartbeat(backlog_reports=2**64 - 1)
     heartbeat.rtt.seconds = 2**62
-    await agent.say(heartbeat=heartbeat)
-    assert await agent.hear("heartbeat_ack")
+    await agent.send(heartbeat=heartbeat)
+    assert await agent.receive("heartbeat_ack")
     await leave(controller, agent)
     await controller.clock.advance(seconds=MAX_CONNECT_S)
     await until(lambda: (state := controller.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason)

@@ -35,56 +35,56 @@ AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
 async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_next_leader(
     directory: ControllerDirectory,
 ) -> None:
-    async with directory.served() as first:
+    async with directory.serve() as first:
         await first.create_node("n1")
         agent = ScriptedAgent(first)
-        await agent.greet()
+        await agent.handshake()
         once = await issue_command(first, "n1", semantics=AT_MOST_ONCE)
         more = await issue_command(first, "n1")
         for _ in range(2):
-            await agent.hear("command")
-    async with directory.served() as second:
+            await agent.receive("command")
+    async with directory.serve() as second:
         delivery = await wait_for_delivery(second, once.name, INDETERMINATE)
         assert (delivery.reason, delivery.attempts) == ("LEADER_CHANGED", 1)
         agent = ScriptedAgent(second)
-        await agent.greet()
-        frame = await agent.hear("command")
+        await agent.handshake()
+        frame = await agent.receive("command")
         assert (frame.command.command_id, frame.command.attempt) == (more.id, 2)
-        await agent.say(result=success_result(once.id, pong="after all"))
-        await agent.hear("result_ack")
+        await agent.send(result=success_result(once.id, pong="after all"))
+        await agent.receive("result_ack")
         delivery = (await list_deliveries(second, once.name))[0]
         assert (delivery.state, delivery.late_result) == (command_pb2.DELIVERY_STATE_SUCCEEDED, True)
         assert (delivery.reason, delivery.attempts) == ("", 1)
 
 
 async def test_queued_commands_survive_failover(directory: ControllerDirectory) -> None:
-    async with directory.served() as first:
+    async with directory.serve() as first:
         await first.create_node("n1")
         command = await issue_command(first, "n1", semantics=AT_MOST_ONCE)
         await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
-    async with directory.served() as second:
+    async with directory.serve() as second:
         agent = ScriptedAgent(second)
-        await agent.greet()
-        frame = await agent.hear("command")
+        await agent.handshake()
+        frame = await agent.receive("command")
         assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
 
 
 async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n1")
-    await agent.hear("command")
+    await agent.receive("command")
     await controller.declare("another-domain")
     for ping_ms in range(100):
         await controller.clock.advance(seconds=2)
-        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
-        await agent.hear("heartbeat_ack")
+        await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
+        await agent.receive("heartbeat_ack")
     (delivery,) = await list_deliveries(controller, command.name)
     assert (delivery.state, delivery.attempts) == (DISPATCHED, 1)
 
 
 async def test_standby_rejects_commands(directory: ControllerDirectory) -> None:
-    async with directory.served("r1"), directory.served("r2", standby=True) as standby:
+    async with directory.serve("r1"), directory.serve("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
         code, info, _ = await expect_rpc_error(standby.stub.IssueCommand(command_request("n1")))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
@@ -93,8 +93,8 @@ async def test_standby_rejects_commands(directory: ControllerDirectory) -> None:
 async def known_key(controller: Controller) -> None:
     """Pins the node's key, so that its next handshake writes nothing."""
     first = ScriptedAgent(controller)
-    await first.greet()
-    first.vanish()
+    await first.handshake()
+    first.disconnect()
     await until(lambda: controller.host.node_links.links.get("n1") is None)
 
 
@@ -110,24 +110,24 @@ async def test_nothing_is_sent_before_its_commit_is_durable(controller: Controll
 
     log.append = held_append  # type: ignore[method-assign, assignment]
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await agent.report_version(1, "1.0")
     for ping_ms in range(10):
-        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
-        assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
+        await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
+        assert (await agent.receive()).WhichOneof("kind") == "heartbeat_ack"
         await controller.clock.advance(seconds=0.02)
     assert controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
-    kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}
+    kinds = {(await agent.receive()).WhichOneof("kind") for _ in range(2)}
     assert kinds == {"command", "report_ack"}
     assert controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
 async def test_log_outage_delays_reports_and_commands_without_losing_any(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n1")
-    await agent.hear("command")
+    await agent.receive("command")
     log, append = controller.replica.log, controller.replica.log.append
     rejection: list[Any] = []
 
@@ -139,10 +139,10 @@ async def test_log_outage_delays_reports_and_commands_without_losing_any(control
 
     log.append = unavailable_twice  # type: ignore[method-assign, assignment]
     await agent.report_version(1, "1.0")
-    await agent.say(result=success_result(command.id))
+    await agent.send(result=success_result(command.id))
     kinds: set[str] = set()
     while len(kinds) < 2:
-        await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-        kinds |= {(await agent.hear()).WhichOneof("kind")} - {"heartbeat_ack"}
+        await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+        kinds |= {(await agent.receive()).WhichOneof("kind")} - {"heartbeat_ack"}
     assert kinds == {"report_ack", "result_ack"}
     assert (await get_command(controller, command.name)).done

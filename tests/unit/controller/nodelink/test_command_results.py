@@ -24,10 +24,10 @@ REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n1")
-    await agent.hear("command")
-    await agent.say(result=success_result(command.id, level=float("nan"), port=1))
+    await agent.receive("command")
+    await agent.send(result=success_result(command.id, level=float("nan"), port=1))
     await wait_for_delivery(controller, command.name, SUCCEEDED)
     write = controller.replica.state.winner(get_delivery_key(DeliveryTarget(ROOT, command.id, "n1")))
     assert write is not None
@@ -36,22 +36,22 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(co
 
 async def test_a_result_of_an_unknown_command_is_not_acknowledged(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    await agent.say(result=success_result("0" * 32))
+    await agent.handshake()
+    await agent.send(result=success_result("0" * 32))
     command = await issue_command(controller, "n1")
-    await agent.say(result=success_result(command.id))
-    assert (await agent.hear("result_ack")).result_ack.command_id == command.id
+    await agent.send(result=success_result(command.id))
+    assert (await agent.receive("result_ack")).result_ack.command_id == command.id
 
 
 async def test_node_cannot_send_results_for_another_node(controller: Controller) -> None:
     await controller.create_node("n2")
     agent, other = ScriptedAgent(controller), ScriptedAgent(controller, "n2")
-    await agent.greet()
-    await other.greet()
+    await agent.handshake()
+    await other.handshake()
     command = await issue_command(controller, "n1")
-    await agent.hear("command")
-    await other.say(result=success_result(command.id))
-    await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
+    await agent.receive("command")
+    await other.send(result=success_result(command.id))
+    await other.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    assert (await other.receive()).WhichOneof("kind") == "heartbeat_ack"
     assert (await list_deliveries(controller, command.name))[0].state == DISPATCHED
     assert controller.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None

@@ -46,10 +46,10 @@ async def test_mutating_actions_wait_until_the_freeze_ends(controller: Controlle
 
     await controller.submit(declare)
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     waiting = await issue_command(controller, "n1", action=action)
     ping = await issue_command(controller, "n1")
-    assert (await agent.hear("command")).command.command_id == ping.id
+    assert (await agent.receive("command")).command.command_id == ping.id
     for command_id in (waiting.id, "local"):
         delivery = controller.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
@@ -63,10 +63,10 @@ async def set_root(controller: Controller, **fields: Any) -> None:
 async def test_restart_does_not_wait_for_a_maintenance_window(controller: Controller) -> None:
     await set_root(controller, constraints={"maintenance_window": "never"})
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     apply = await issue_command(controller, "n1", action=command_pb2.Action(apply_desired_state={}))
     restart = await issue_command(controller, "n1", action=command_pb2.Action(restart={}))
-    assert (await agent.hear("command")).command.command_id == restart.id
+    assert (await agent.receive("command")).command.command_id == restart.id
     assert controller.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
@@ -77,13 +77,13 @@ async def test_decommissioning_step_continues_when_the_freeze_ends(
     closed = {"maintenance_window": "never"}
     await set_root(controller, constraints=closed, freezes=[{"end_time": timestamp(2**41)}])
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     moved = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
     step = build_step_command("n1", moved, 0, "global-control", wall_clock_ms())
     subject = f"commands/{step.command_id}"
     await controller.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue_command(controller, "n1")
-    assert (await agent.hear("command")).command.command_id == ping.id
+    assert (await agent.receive("command")).command.command_id == ping.id
     assert controller.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
     await set_root(controller, constraints=closed)
-    assert (await agent.hear("command")).command.command_id == step.command_id
+    assert (await agent.receive("command")).command.command_id == step.command_id

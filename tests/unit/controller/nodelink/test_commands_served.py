@@ -42,17 +42,17 @@ REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 async def test_a_command_reaches_the_node_and_its_result_comes_back(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n1", reason="to see it work")
     assert command.deliveries == command_pb2.DeliveryCounts(pending=1)
-    frame = await agent.hear("command")
+    frame = await agent.receive("command")
     assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
     assert frame.command.action.ping.payload == "hello"
     assert frame.fence.fencing_token == controller.replica.journal().fencing_token
     recorded = controller.body(ROOT, f"commands/{command.id}/n1", DELIVERY)
     assert recorded.state == DISPATCHED
-    await agent.say(result=success_result(command.id, pong="hello"))
-    assert (await agent.hear("result_ack")).result_ack.command_id == command.id
+    await agent.send(result=success_result(command.id, pong="hello"))
+    assert (await agent.receive("result_ack")).result_ack.command_id == command.id
     done = await get_command(controller, command.name)
     assert (done.done, done.finished_target_count, done.target_count) == (True, 1, 1)
     assert done.deliveries == command_pb2.DeliveryCounts(succeeded=1)
@@ -63,7 +63,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(controller: 
 
 async def test_a_client_cannot_send_fields_that_the_controller_resolves(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     forged = action_pb2.ResolvedConfig(
         terms={"attempt": "forged"},
         labels={"values": {"site": "forged"}},
@@ -84,7 +84,7 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(controll
 
     await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
 
-    received = (await agent.hear("command")).command.action.apply_config
+    received = (await agent.receive("command")).command.action.apply_config
     assert received.components["modem"].document == forged.components["modem"].document
     assert b"forged" not in received.SerializeToString()
 
@@ -96,8 +96,8 @@ async def test_a_command_waits_for_its_node(controller: Controller) -> None:
     delivery = (await list_deliveries(controller, command.name))[0]
     assert delivery.reason == "NODE_NOT_LINKED"
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    assert (await agent.hear("command")).command.command_id == command.id
+    await agent.handshake()
+    assert (await agent.receive("command")).command.command_id == command.id
 
 
 async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(controller: Controller) -> None:
@@ -109,7 +109,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(cont
 
     await controller.submit(declare)
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=Struct())})
     action = command_pb2.Action(apply_config=apply)
     waiting = await issue_command(controller, "n1", action=action)
@@ -117,7 +117,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(cont
     [delivery] = await list_deliveries(controller, waiting.name)
     assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
     urgent = await issue_command(controller, "n1", action=action, override_constraints="CVE-2026-1")
-    assert (await agent.hear("command")).command.command_id == urgent.id
+    assert (await agent.receive("command")).command.command_id == urgent.id
     records = [item.write.body() for item in controller.replica.state.audits]
     noted = [record for record in records if record.action == "constraints.overridden"]
     assert [(record.resource, record.message) for record in noted] == [(urgent.name, "CVE-2026-1")]
@@ -140,10 +140,10 @@ async def test_a_watch_shows_each_change_and_ends_when_all_is_done(controller: C
     bookmark = await until(lambda: next((step for step in steps if step.bookmark), None))
     token = bookmark.resume_token
     assert set(seen()) == {PENDING}
-    await agent.greet()
-    frame = await agent.hear("command")
+    await agent.handshake()
+    frame = await agent.receive("command")
     await until(lambda: DISPATCHED in seen())
-    await agent.say(result=success_result(frame.command.command_id))
+    await agent.send(result=success_result(frame.command.command_id))
     async with asyncio.timeout(60):
         await watching
     assert seen() == sorted(seen())
@@ -174,10 +174,10 @@ async def test_deliveries_are_listed_by_node_in_pages_and_by_state(controller: C
     assert await listed(states=[PENDING]) == (["n1", "n2", "n3"], "")
     assert await listed(states=[SUCCEEDED]) == ([], "")
     for agent, state in ((agents[0], SUCCEEDED), (agents[2], command_pb2.DELIVERY_STATE_FAILED)):
-        await agent.greet()
-        answer = success_result((await agent.hear("command")).command.command_id)
+        await agent.handshake()
+        answer = success_result((await agent.receive("command")).command.command_id)
         answer.state = state
-        await agent.say(result=answer)
+        await agent.send(result=answer)
         await wait_for_delivery(controller, command.name, state, agent.node)
     first, token = await listed(page_size=2, failures_first=True)
     assert first == ["n3", "n2"]
@@ -187,9 +187,9 @@ async def test_deliveries_are_listed_by_node_in_pages_and_by_state(controller: C
 async def test_a_watch_sends_the_deliveries_that_changed(controller: Controller) -> None:
     agents = await three_agents(controller)
     for agent in agents:
-        await agent.greet()
+        await agent.handshake()
     command = await issue_command(controller, "n1", "n2", "n3")
-    frames = [await agent.hear("command") for agent in agents]
+    frames = [await agent.receive("command") for agent in agents]
     steps: list[tuple[str, int]] = []
 
     async def watch() -> None:
@@ -202,7 +202,7 @@ async def test_a_watch_sends_the_deliveries_that_changed(controller: Controller)
     await until(lambda: len(steps) >= 3)
     assert [node for node, _ in steps[:3]] == ["n1", "n2", "n3"]
     for number, (agent, frame) in enumerate(zip(agents, frames, strict=True), 1):
-        await agent.say(result=success_result(frame.command.command_id))
+        await agent.send(result=success_result(frame.command.command_id))
         await until(lambda number=number: steps[-1] == (f"n{number}", SUCCEEDED))  # type: ignore[misc]
     async with asyncio.timeout(60):
         await watching
@@ -272,13 +272,13 @@ async def test_command_has_one_record_per_domain_and_waits_for_remote_controller
     await controller.create_node("n2", "edge-a1")
     await controller.create_node("n3", "cluster-1")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     everywhere = command_pb2.Targets(domain=ROOT, include_subtree=True)
     command = await issue_command(controller, targets=everywhere)
     assert command.target_count == 3
-    await agent.hear("command")
-    await agent.say(result=success_result(command.id))
-    await agent.hear("result_ack")
+    await agent.receive("command")
+    await agent.send(result=success_result(command.id))
+    await agent.receive("result_ack")
     view = await get_command(controller, command.name)
     assert view.deliveries == command_pb2.DeliveryCounts(succeeded=1, pending=2)
     assert (view.finished_target_count, view.done) == (1, False)
@@ -293,9 +293,9 @@ async def test_commands_are_delivered_in_a_domain_created_at_runtime(controller:
     await controller.declare("cluster-1")
     await controller.create_node("n2", "cluster-1")
     agent = ScriptedAgent(controller, "n2")
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n2")
-    assert (await agent.hear("command")).command.command_id == command.id
+    assert (await agent.receive("command")).command.command_id == command.id
 
 
 async def test_new_controller_of_a_domain_takes_over_its_commands(controller: Controller) -> None:
@@ -312,13 +312,13 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(controll
     waiting = await issue_command(controller, "n1", ttl=duration(0.05))
     assert (await wait_for_delivery(controller, waiting.name, EXPIRED)).reason == "NOT_SENT"
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     sent = await issue_command(controller, "n1", ttl=duration(0.2))
-    frame = await agent.hear("command")
+    frame = await agent.receive("command")
     assert frame.command.command_id == sent.id
     assert (await wait_for_delivery(controller, sent.name, EXPIRED)).reason == "NO_ANSWER"
-    await agent.say(result=success_result(sent.id, pong="late"))
-    await agent.hear("result_ack")
+    await agent.send(result=success_result(sent.id, pong="late"))
+    await agent.receive("result_ack")
     delivery = (await list_deliveries(controller, sent.name))[0]
     assert (delivery.state, delivery.late_result) == (EXPIRED, True)
     assert delivery.output["pong"] == "late"
@@ -327,9 +327,9 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(controll
 async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(controller: Controller) -> None:
     await controller.create_node("n2")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     command = await issue_command(controller, "n1", "n2", request_id="r1")
-    await agent.hear("command")
+    await agent.receive("command")
     await wait_for_delivery(controller, command.name, DISPATCHED)
     cancel = command_pb2.CancelCommandRequest(name=command.name, request_id="r2", reason="wrong zone")
     reply = await controller.stub.CancelCommand(cancel)
@@ -337,9 +337,9 @@ async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(con
     assert reply.command.cancel_reason == "wrong zone"
     stopped = await wait_for_delivery(controller, command.name, CANCELLED, "n2")
     assert stopped.reason == "CANCELLED_BEFORE_DISPATCH"
-    assert (await agent.hear("cancel")).cancel.command_id == command.id
+    assert (await agent.receive("cancel")).cancel.command_id == command.id
     result = nodelink_pb2.CommandResult(command_id=command.id, state=CANCELLED)
-    await agent.say(result=result)
+    await agent.send(result=result)
     await wait_for_delivery(controller, command.name, CANCELLED)
     code, _, message = await expect_rpc_error(
         controller.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
@@ -384,7 +384,7 @@ async def test_a_list_is_newest_first_in_pages_and_filtered(controller: Controll
 
 async def test_quarantined_node_accepts_only_read_only_commands(controller: Controller) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     await controller.submit(lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test"))
     apply = command_pb2.Action(
@@ -394,14 +394,14 @@ async def test_quarantined_node_accepts_only_read_only_commands(controller: Cont
     delivery = await wait_for_delivery(controller, rejection.name, REJECTED)
     assert delivery.reason == "NODE_ISOLATED"
     ping = await issue_command(controller, "n1")
-    frame = await agent.hear("command")
+    frame = await agent.receive("command")
     assert frame.command.command_id == ping.id
 
 
 async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(controller: Controller) -> None:
     agents = await three_agents(controller)
     for agent in (agents[0], agents[2]):
-        await agent.greet()
+        await agent.handshake()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     maintained = lifecycle_pb2.LifecycleState(
         phase=lifecycle_pb2.LIFECYCLE_PHASE_UPDATING, state="MAINTENANCE_SCHEDULED"

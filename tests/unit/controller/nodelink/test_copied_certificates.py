@@ -34,7 +34,7 @@ COPIED = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED
 @pytest.fixture
 async def controller(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
     directory = ControllerDirectory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.2)
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         await controller.create_node("n1")
         yield controller
 
@@ -42,7 +42,7 @@ async def controller(tmp_path: Path, certificate_tree: CertificateTree) -> Async
 @pytest.fixture
 async def relay(controller: Controller) -> ScriptedRelay:
     relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
-    await relay.greet()
+    await relay.handshake()
     return relay
 
 
@@ -54,12 +54,12 @@ async def test_second_key_with_the_same_certificate_is_reported_while_the_first_
     controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(controller, shown=own)
-    await first.greet()
+    await first.handshake()
     link = controller.host.node_links.links.get("n1")
     assert link is not None
-    await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    await first.hear("heartbeat_ack")
-    rejection = await relay.bring(0, "n1", key=agent_signing_key("thief"), vouching=own)
+    await first.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await first.receive("heartbeat_ack")
+    rejection = await relay.connect_node(0, "n1", key=agent_signing_key("thief"), vouching=own)
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     found = await until(lambda: incident(controller))
     assert (found.kind, found.reason, found.relay) == (COPIED, "ANOTHER_KEY", "relay-1")
@@ -73,14 +73,14 @@ async def test_duplicate_is_reported_across_relayed_and_direct_connections(
     controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     """The connected agent's heartbeats arrive only in its relay's batches."""
-    assert (await relay.bring(0, "n1", "s1", vouching=own)).HasField("welcome")
-    copy = await ScriptedAgent(controller, shown=own).greet()
+    assert (await relay.connect_node(0, "n1", "s1", vouching=own)).HasField("welcome")
+    copy = await ScriptedAgent(controller, shown=own).handshake()
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
     number = 0
     while incident(controller) is None:
         number += 1
-        await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=number, nodes=[0]))
-        assert (await relay.hear_kind("heartbeats")).number == number
+        await relay.send(heartbeats=relay_pb2.HeartbeatBatch(number=number, nodes=[0]))
+        assert (await relay.receive_kind("heartbeats")).number == number
     found = incident(controller)
     assert found.kind == reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT
     assert found.linked_source.endswith("relay:relay-1")
@@ -94,10 +94,10 @@ async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_respond
     controller: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(controller, shown=own)
-    await first.greet()
-    copy = await relay.bring(0, "n1", "s1", vouching=own)
+    await first.handshake()
+    copy = await relay.connect_node(0, "n1", "s1", vouching=own)
     assert copy.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
-    await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await first.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     found = await until(lambda: incident(controller))
     assert (found.kind, found.relay) == (reconnect_pb2.INCIDENT_KIND_DUPLICATE_AGENT, "relay-1")
 
@@ -121,10 +121,10 @@ async def zone(
 ) -> AsyncIterator[Controller]:
     """The root's controller, where a node of the zone strays to; sightings count at once."""
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 0.0)
-    async with ControllerDirectory(tmp_path / "above", certificate_tree).served() as controller:
+    async with ControllerDirectory(tmp_path / "above", certificate_tree).serve() as controller:
         await controller.declare("region-a")
         await controller.declare(ZONE, "region-a", controller=f"{ZONE}-control")
-        await controller.state_authority(ZONE)
+        await controller.publish_ca(ZONE)
         await controller.create_node("n1", ZONE)
         await live_in_the_zone(controller)
         yield controller
@@ -132,7 +132,7 @@ async def zone(
 
 async def stray(controller: Controller, run: str) -> None:
     own = controller.leaf(Kind.NODE, "n1", ZONE)
-    rejection = await ScriptedAgent(controller, run=run, shown=own).greet()
+    rejection = await ScriptedAgent(controller, run=run, shown=own).handshake()
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_MOVED, rejection
 
 

@@ -40,7 +40,7 @@ async def move(controller: Controller, transition: LifecycleTrigger, **details: 
 
 
 async def receive_desired_state(agent: ScriptedAgent) -> action_pb2.ResolvedConfig:
-    frame = await agent.hear("desired_state")
+    frame = await agent.receive("desired_state")
     assert frame is not None, "the stream ended"
     state: action_pb2.ResolvedConfig = frame.desired_state
     return state
@@ -58,7 +58,7 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0", log="info")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     first = await receive_desired_state(agent)
     assert (first.components["app"].target_version, first.policy, first.policy_version) == (
         "1.0.0",
@@ -88,9 +88,9 @@ async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(co
     await set_drift_correction(controller)
     await declare_version(controller, "1.1")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     assert not (await receive_desired_state(agent)).components
-    await agent.say(report=build_report(1, "1.0"))
+    await agent.send(report=build_report(1, "1.0"))
     assert (await receive_desired_state(agent)).components["app"].target_version == "1.1"
 
 
@@ -98,16 +98,16 @@ async def test_changes_made_while_offline_are_sent_after_the_backlog(controller:
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_desired_state(agent)
-    agent.vanish()
+    agent.disconnect()
     await declare_version(controller, "2.0.0")
     back = ScriptedAgent(controller)
-    await back.greet(backlog_reports=1, oldest_report=1, has_desired_state=True)
+    await back.handshake(backlog_reports=1, oldest_report=1, has_desired_state=True)
     await back.replay(1, build_report(1, "1.0.0"))
-    heard = [await back.hear()]
+    heard = [await back.receive()]
     while heard[-1].WhichOneof("kind") != "desired_state":
-        heard.append(await back.hear())
+        heard.append(await back.receive())
     assert "lock_released" in [frame.WhichOneof("kind") for frame in heard]
     assert heard[-1].desired_state.components["app"].target_version == "2.0.0"
 
@@ -115,7 +115,7 @@ async def test_changes_made_while_offline_are_sent_after_the_backlog(controller:
 async def test_without_drift_correction_a_spec_is_sent_while_it_is_not_applied(controller: Controller) -> None:
     await declare_version(controller, "1.0.0")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     assert (await receive_desired_state(agent)).components["app"].target_version == "1.0.0"
     await report_drift(controller)
     assert not (await receive_desired_state(agent)).components
@@ -125,7 +125,7 @@ async def test_without_drift_correction_a_spec_is_sent_while_it_is_not_applied(c
     # The edit is reverted before the controller learns that the node has started on it.
     await declare_version(controller, "1.0.0")
     assert not (await receive_desired_state(agent)).components
-    await agent.say(report=build_report(1, "2.0.0"))
+    await agent.send(report=build_report(1, "2.0.0"))
     assert (await receive_desired_state(agent)).components["app"].target_version == "1.0.0"
 
 
@@ -133,25 +133,25 @@ async def test_the_same_state_is_not_sent_twice(controller: Controller) -> None:
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_desired_state(agent)
     await declare_version(controller, "1.0.0")
     await write_records(controller, "nodes/n1", node_spec=node_pb2.NodeSpec(display_name="north"))
-    assert await agent.hears_nothing_for(QUIET_S)
+    assert await agent.is_silent_for(QUIET_S)
 
 
 async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(controller: Controller) -> None:
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_desired_state(agent)
     await report_drift(controller)
     await set_drift_correction(controller, REPORT)
     assert not (await receive_desired_state(agent)).components
-    agent.vanish()
+    agent.disconnect()
     missed_it = ScriptedAgent(controller)
-    await missed_it.greet(has_desired_state=True)
+    await missed_it.handshake(has_desired_state=True)
     assert not (await receive_desired_state(missed_it)).components
 
 
@@ -161,7 +161,7 @@ async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(controller: 
     for transition in (LifecycleTrigger.ENROLL, LifecycleTrigger.ACTIVATE):
         await move(controller, transition)
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_desired_state(agent)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
     await move(controller, LifecycleTrigger.ENTER_MAINTENANCE, expire_ms=end_ms)
@@ -171,14 +171,14 @@ async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(controller: 
     await move(controller, LifecycleTrigger.QUARANTINE, exit_condition="new seal")
     assert await receive_desired_state(agent) == action_pb2.ResolvedConfig()
     await declare_version(controller, "2.0.0")
-    assert await agent.hears_nothing_for(QUIET_S)
+    assert await agent.is_silent_for(QUIET_S)
 
 
 async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze(controller: Controller) -> None:
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     await receive_desired_state(agent)
     end_ms = time.time_ns() // 1_000_000 + 500
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(end_ms), reason="elections")
@@ -197,8 +197,8 @@ async def test_domains_inherit_and_can_override_drift_correction(controller: Con
         await report_drift(controller, f"n-{zone}", zone)
     await set_drift_correction(controller, REPORT, "zone-b", ROOT)
     below, apart = ScriptedAgent(controller, "n-zone-a"), ScriptedAgent(controller, "n-zone-b")
-    await below.greet()
-    await apart.greet()
+    await below.handshake()
+    await apart.handshake()
     assert (await receive_desired_state(below)).components["app"].target_version == "1.0.0"
     assert not (await receive_desired_state(apart)).components
 
@@ -206,17 +206,17 @@ async def test_domains_inherit_and_can_override_drift_correction(controller: Con
 async def test_a_node_behind_a_relay_gets_its_desired_state(controller: Controller, relay: ScriptedRelay) -> None:
     await set_drift_correction(controller)
     await declare_version(controller, "1.0.0")
-    await relay.bring(0, "n1")
-    frame = (await relay.hear_node(0)).response
+    await relay.connect_node(0, "n1")
+    frame = (await relay.receive_for_node(0)).response
     assert frame.desired_state.components["app"].target_version == "1.0.0"
 
 
 async def test_next_leader_sends_the_desired_state(directory: ControllerDirectory) -> None:
-    async with directory.served() as first:
+    async with directory.serve() as first:
         await first.create_node("n1")
         await set_drift_correction(first)
         await declare_version(first, "1.0.0")
-    async with directory.served() as second:
+    async with directory.serve() as second:
         agent = ScriptedAgent(second)
-        await agent.greet()
+        await agent.handshake()
         assert (await receive_desired_state(agent)).components["app"].target_version == "1.0.0"

@@ -19,8 +19,8 @@ from tools.lab.waiting import until
 
 async def get_challenge_fence(controller: Controller, reported: Fence | None = None) -> Fence:
     agent = ScriptedAgent(controller)
-    await agent.say(hello=agent.hello(highest_fence=reported))
-    response = await agent.hear()
+    await agent.send(hello=agent.hello(highest_fence=reported))
+    response = await agent.receive()
     agent.call.cancel()
     assert response.HasField("challenge"), (reported, response)
     fence: Fence = response.fence
@@ -64,7 +64,7 @@ async def test_deposed_leader_does_not_mistake_its_successors_fence_for_a_rollba
     fence = sign_higher_fence(controller.replica.signer)
 
     with mock.patch.object(controller.replica.log, "put_record", side_effect=Fenced("deposed")):
-        response = await ScriptedAgent(controller).greet(highest_fence=fence)
+        response = await ScriptedAgent(controller).handshake(highest_fence=fence)
         await clock.advance(seconds=1)
 
     assert response.goodbye.reason == LINK_END_BUSY

@@ -48,7 +48,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDi
 
 @pytest.fixture
 async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller]:
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         yield controller
 
 
@@ -279,7 +279,7 @@ async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_leader(
     controller: Controller, directory: ControllerDirectory, tmp_path: Path
 ) -> None:
     async with (
-        directory.served("r2", standby=True) as second,
+        directory.serve("r2", standby=True) as second,
         thief(controller, tampering_relay(controller, lambda request: [request])) as to_first,
         thief(second, tampering_relay(second, lambda request: [request])) as to_second,
         node(controller, tmp_path, to_first, to_second),

@@ -51,7 +51,7 @@ async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) ->
     """Requests an attestation, and waits for the result."""
     before = get_attestation(controller).trigger_time
     await request_attestation(controller)
-    await agent.say(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
     await until(lambda: get_attestation(controller).trigger_time != before)
 
 
@@ -61,12 +61,12 @@ async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(co
     await declare_artifact(controller, "2.0", CHANGED)
     await declare_version(controller, "2.0")
     await set_drift_correction(controller)
-    assert (await agent.hear("desired_state")).desired_state.components["app"].target_version == "2.0"
+    assert (await agent.receive("desired_state")).desired_state.components["app"].target_version == "2.0"
     (update,) = baseline(controller).updates
     assert (update.version, update.artifact) == ("2.0", f"domains/{ROOT}/artifacts/v2")
     await attest(controller, agent, CHANGED)
     assert (attestation_state(controller), get_attestation(controller).reason) == (VERIFIED, "AS_EXPECTED")
-    await agent.say(report=build_report(1, "2.0"))
+    await agent.send(report=build_report(1, "2.0"))
     await until(lambda: controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is not None)
     await attest(controller, agent, CHANGED)
     assert (attestation_state(controller), get_attestation(controller).reason) == (VERIFIED, "UPDATED")
@@ -88,7 +88,7 @@ async def test_update_of_another_component_is_also_recorded_and_accepted(control
     desired.components["agent"].target_version = "2.0"
     await write_records(controller, "nodes/n1", desired_state=desired)
     await set_drift_correction(controller)
-    sent = (await agent.hear("desired_state")).desired_state
+    sent = (await agent.receive("desired_state")).desired_state
     assert sent.components["agent"].target_version == "2.0"
     (update,) = baseline(controller).updates
     assert (update.component, update.version) == ("agent", "2.0")
@@ -127,12 +127,12 @@ async def test_manually_installed_desired_version_verifies_once_its_artifact_is_
 async def test_configuration_is_recorded_before_its_command_is_sent(controller: Controller) -> None:
     await set_attestation_policy(controller, "configuration")
     agent = ScriptedAgent(controller)
-    await agent.greet()
+    await agent.handshake()
     document = Struct()
     document.update({"mode": "strict"})
     apply = command_pb2.ApplyConfig(components={"app": command_pb2.ApplyComponent(document=document)})
     await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
-    await agent.hear("command")
+    await agent.receive("command")
     (update,) = baseline(controller).updates
     assert update.config_hash == compute_configuration_hash(document)
     assert [register.register for register in update.measurements.registers] == ["configuration"]

@@ -36,7 +36,7 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document.update({"mode": "strict"})
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as controller, running_agent(tmp_path / "agent", controller.address):
+    async with directory.serve() as controller, running_agent(tmp_path / "agent", controller.address):
         await until(lambda: fact(controller, "actual_state") is not None)
         assert fact(controller, "node_spec").kind == node_pb2.NODE_KIND_EDGE
         assert fact(controller, "inventory").hostname == NODE
@@ -57,8 +57,8 @@ async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
 async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
     async with (
-        directory.served("r1") as first,
-        directory.served("r2", standby=True) as second,
+        directory.serve("r1") as first,
+        directory.serve("r2", standby=True) as second,
         running_agent(tmp_path / "agent", first.address, second.address),
     ):
         await until(lambda: fact(first, "actual_state") is not None)
@@ -74,7 +74,7 @@ async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path
 
 async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path / "controller", enrollment="open")
-    async with directory.served() as controller, running_agent(tmp_path / "agent", controller.address):
+    async with directory.serve() as controller, running_agent(tmp_path / "agent", controller.address):
         links, kinds = controller.host.node_links.links, []
         await until(lambda: fact(controller, "actual_state") is not None)
         await set_drift_correction(controller)

@@ -29,7 +29,7 @@ async def test_deposit_is_committed_while_its_node_is_offline(controller: Contro
     ack = await send_buffered_reports(relay, deposit(build_report(2, "v2"), build_report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
     assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
-    assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
+    assert (await relay.connect_node(0, "n1")).welcome.reports_acknowledged == 3
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ async def test_a_relay_cannot_forge_a_deposit(
     found = controller.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED, reason, "relay-1")
     # The node is not to blame: it comes back as ever, and what it has itself takes effect.
-    assert (await relay.bring(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
+    assert (await relay.connect_node(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
 
 
 @pytest.mark.usefixtures("behind")

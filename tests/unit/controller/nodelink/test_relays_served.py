@@ -22,7 +22,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
 async def test_relay_is_welcomed_with_the_leaders_fencing_token(controller: Controller) -> None:
-    welcome = (await ScriptedRelay(controller).greet()).welcome
+    welcome = (await ScriptedRelay(controller).handshake()).welcome
     assert welcome.fence.fencing_token == controller.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY
     assert welcome.silence_limit.ToMilliseconds() == 20_000
@@ -33,7 +33,7 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
 ) -> None:
     await controller.create_node("n2")
     for index, node in enumerate(("n1", "n2")):
-        welcome = await relay.bring(index, node)
+        welcome = await relay.connect_node(index, node)
         assert welcome.welcome.domain == ROOT
         assert welcome.fence.placement_epoch == 1
         assert welcome.fence.fencing_token == controller.replica.journal().fencing_token
@@ -45,7 +45,7 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
 
 async def test_relay_is_not_relayed_through_itself(controller: Controller, relay: ScriptedRelay) -> None:
     await controller.create_node("relay-1")
-    await relay.bring(0, "relay-1")
+    await relay.connect_node(0, "relay-1")
     recorded = await until(lambda: link_state(controller, "relay-1"))
     assert (recorded.mode, recorded.relay) == (LIVE, "")
 
@@ -54,13 +54,13 @@ async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
     controller: Controller, relay: ScriptedRelay
 ) -> None:
     await controller.create_node("n2")
-    await relay.bring(0, "n1")
-    await relay.bring(7, "n2")
+    await relay.connect_node(0, "n1")
+    await relay.connect_node(7, "n2")
     await until(lambda: link_state(controller, "n1") and link_state(controller, "n2"))
     offset = controller.replica.state.next_offset
     batch = relay_pb2.HeartbeatBatch(number=1, nodes=[0, 7], rtts_us=[20_000, 30_000], backlogs=[0, 2])
-    await relay.say(heartbeats=batch)
-    assert (await relay.hear_kind("heartbeats")).number == 1
+    await relay.send(heartbeats=batch)
+    assert (await relay.receive_kind("heartbeats")).number == 1
     measured = controller.replica.connectivity.get_measurements("n2", 0.0)
     assert measured is not None
     assert (measured.rtt_s, measured.backlog) == (0.03, 2)
@@ -68,58 +68,58 @@ async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
 
 
 async def test_relayed_reports_are_committed_once(controller: Controller, relay: ScriptedRelay) -> None:
-    await relay.bring(0, "n1")
+    await relay.connect_node(0, "n1")
     await relay.requests(*((0, nodelink_pb2.ConnectRequest(report=build_report(n, f"v{n}"))) for n in (1, 2, 3)))
     acknowledged = 0
     while acknowledged < 3:
-        acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
+        acknowledged = (await relay.receive_for_node(0)).response.report_ack.sequence
     assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     await relay.close(0)
-    assert (await relay.hear_node(0)).HasField("closed")
-    again = await relay.bring(0, "n1")
+    assert (await relay.receive_for_node(0)).HasField("closed")
+    again = await relay.connect_node(0, "n1")
     assert again.welcome.reports_acknowledged == 3
 
 
 async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
     controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await relay.bring(0, "n1")
+    await relay.connect_node(0, "n1")
     request = command_pb2.IssueCommandRequest(
         targets=command_pb2.Targets(nodes=["n1"]), action=command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
     )
     request.ttl.FromSeconds(60)
     await controller.stub.IssueCommand(request, metadata=(("souverix-principal", "user:t"),))
-    frame = (await relay.hear_node(0)).response
+    frame = (await relay.receive_for_node(0)).response
     assert frame.command.action.ping.payload == "hello"
     assert frame.fence.fencing_token == controller.replica.journal().fencing_token
     result = nodelink_pb2.CommandResult(command_id=frame.command.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     await relay.request(0, result=result)
-    answered = (await relay.hear_node(0)).response
+    answered = (await relay.receive_for_node(0)).response
     assert answered.result_ack.command_id == frame.command.command_id
 
 
 async def test_rejecting_a_node_does_not_disconnect_its_relay(controller: Controller, relay: ScriptedRelay) -> None:
-    rejection = await relay.bring(0, "nobody")
+    rejection = await relay.connect_node(0, "nobody")
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
-    assert (await relay.hear_node(0)).HasField("closed")
+    assert (await relay.receive_for_node(0)).HasField("closed")
     await relay.close(0)
-    assert (await relay.bring(0, "n1")).HasField("welcome")
+    assert (await relay.connect_node(0, "n1")).HasField("welcome")
 
 
 async def test_node_disconnect_is_recorded_and_frees_its_index(controller: Controller, relay: ScriptedRelay) -> None:
-    await relay.bring(0, "n1")
+    await relay.connect_node(0, "n1")
     await until(lambda: link_state(controller, "n1"))
     await relay.request(0, goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
-    assert (await relay.hear_node(0)).HasField("closed")
+    assert (await relay.receive_for_node(0)).HasField("closed")
     await until(lambda: link_state(controller, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     await relay.close(0)
-    assert (await relay.bring(0, "n1")).HasField("welcome")
+    assert (await relay.connect_node(0, "n1")).HasField("welcome")
 
 
 async def test_losing_a_relay_disconnects_its_nodes(controller: Controller, relay: ScriptedRelay) -> None:
-    await relay.bring(0, "n1")
+    await relay.connect_node(0, "n1")
     await until(lambda: link_state(controller, "n1"))
-    relay.vanish()
+    relay.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
     await until(lambda: link_state(controller, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     assert link_state(controller, "n1").relay == "relay-1"
@@ -131,24 +131,24 @@ async def test_losing_a_relay_disconnects_its_nodes(controller: Controller, rela
 
 async def test_agent_can_switch_to_another_path(controller: Controller) -> None:
     direct = ScriptedAgent(controller, source="same", run="r")
-    await direct.greet()
+    await direct.handshake()
     await until(lambda: link_state(controller, "n1"))
     first = ScriptedRelay(controller)
-    await first.greet()
-    assert (await first.bring(0, "n1", "same", run="r")).HasField("welcome")
-    frame = await direct.hear("goodbye")
+    await first.handshake()
+    assert (await first.connect_node(0, "n1", "same", run="r")).HasField("welcome")
+    frame = await direct.receive("goodbye")
     assert frame.goodbye.reason == nodelink_pb2.LINK_END_HANDED_OVER
     assert "relay relay-1" in frame.goodbye.message
     await until(lambda: link_state(controller, "n1").relay == "relay-1")
     assert link_state(controller, "n1").reason == "path_changed"
     second = ScriptedRelay(controller, "relay-2", "rs2")
-    await second.greet()
-    assert (await second.bring(5, "n1", "same", run="r")).HasField("welcome")
-    gone = (await first.hear_node(0)).response.goodbye
+    await second.handshake()
+    assert (await second.connect_node(5, "n1", "same", run="r")).HasField("welcome")
+    gone = (await first.receive_for_node(0)).response.goodbye
     assert gone.reason == nodelink_pb2.LINK_END_HANDED_OVER
-    assert (await first.hear_node(0)).HasField("closed")
+    assert (await first.receive_for_node(0)).HasField("closed")
     await until(lambda: link_state(controller, "n1").relay == "relay-2")
-    assert (await ScriptedAgent(controller, source="same", run="r").greet()).HasField("welcome")
+    assert (await ScriptedAgent(controller, source="same", run="r").handshake()).HasField("welcome")
     await until(lambda: link_state(controller, "n1").relay == "")
     assert len(controller.host.node_links.links) == 1
 
@@ -156,14 +156,14 @@ async def test_agent_can_switch_to_another_path(controller: Controller) -> None:
 async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
     controller: Controller, relay: ScriptedRelay
 ) -> None:
-    await ScriptedAgent(controller, source="one").greet()
-    rejection = await relay.bring(0, "n1", "two")
+    await ScriptedAgent(controller, source="one").handshake()
+    rejection = await relay.connect_node(0, "n1", "two")
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
 async def test_agent_clones_do_not_steal_the_link_from_each_other(controller: Controller, relay: ScriptedRelay) -> None:
-    await ScriptedAgent(controller, source="same").greet()
-    rejection = await relay.bring(0, "n1", "same")
+    await ScriptedAgent(controller, source="same").handshake()
+    rejection = await relay.connect_node(0, "n1", "same")
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
@@ -172,9 +172,9 @@ async def test_agent_clones_do_not_steal_the_link_from_each_other(controller: Co
 
 async def test_reconnecting_relay_replaces_its_earlier_stream(controller: Controller, relay: ScriptedRelay) -> None:
     again = ScriptedRelay(controller)
-    assert (await again.greet()).HasField("welcome")
-    assert (await relay.hear()).goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
-    other = await ScriptedRelay(controller, source="another").greet()
+    assert (await again.handshake()).HasField("welcome")
+    assert (await relay.receive()).goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
+    other = await ScriptedRelay(controller, source="another").handshake()
     assert other.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
@@ -184,7 +184,7 @@ async def test_ordinary_node_cannot_act_as_a_relay(controller: Controller) -> No
             ROOT, "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE), principal="user:test"
         )
     )
-    rejection = await ScriptedRelay(controller, "n1").greet()
+    rejection = await ScriptedRelay(controller, "n1").handshake()
     assert rejection.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     assert "NODE_KIND_EDGE" in rejection.goodbye.message
 
@@ -241,27 +241,27 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
 async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
     controller: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
 ) -> None:
-    await relay.say(**frame)
-    goodbye = (await relay.hear()).goodbye
+    await relay.send(**frame)
+    goodbye = (await relay.receive()).goodbye
     assert goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     assert complaint in goodbye.message
-    assert await relay.hear() is None
+    assert await relay.receive() is None
 
 
 async def test_node_protocol_error_disconnects_only_that_node(controller: Controller, relay: ScriptedRelay) -> None:
     await controller.create_node("n2")
-    await relay.bring(0, "n1")
-    await relay.bring(1, "n2")
+    await relay.connect_node(0, "n1")
+    await relay.connect_node(1, "n2")
     await relay.request(0, report=build_report(9, "v9"))
-    goodbye = (await relay.hear_node(0)).response.goodbye
+    goodbye = (await relay.receive_for_node(0)).response.goodbye
     assert goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     await relay.request(0, report=build_report(10, "v10"))
-    await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=1, nodes=[0, 1]))
-    assert (await relay.hear_kind("heartbeats")).number == 1
+    await relay.send(heartbeats=relay_pb2.HeartbeatBatch(number=1, nodes=[0, 1]))
+    assert (await relay.receive_kind("heartbeats")).number == 1
 
 
 async def test_stream_without_a_hello_is_rejected(controller: Controller) -> None:
     relay = ScriptedRelay(controller)
-    await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
-    goodbye = (await relay.hear()).goodbye
+    await relay.send(heartbeats=relay_pb2.HeartbeatBatch())
+    goodbye = (await relay.receive()).goodbye
     assert "expected a hello frame" in goodbye.message

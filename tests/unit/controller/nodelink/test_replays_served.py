@@ -32,7 +32,7 @@ def reports(count: int) -> list[nodelink_pb2.Report]:
 async def come(controller: Controller, node: str, waiting: int = 3) -> ScriptedAgent:
     """A node that has come with a backlog, and has its turn."""
     agent = ScriptedAgent(controller, node, f"s-{node}")
-    welcome = await agent.greet(backlog_reports=waiting, oldest_report=1)
+    welcome = await agent.handshake(backlog_reports=waiting, oldest_report=1)
     assert welcome.welcome.locked
     return agent
 
@@ -41,17 +41,17 @@ async def come_back(controller: Controller, node: str, waiting: int = 3) -> Scri
     """A node whose whole backlog is in effect."""
     agent = await come(controller, node, waiting)
     await agent.replay(1, *reports(waiting))
-    await agent.hear("lock_released")
+    await agent.receive("lock_released")
     return agent
 
 
 async def stage_three(controller: Controller) -> ScriptedAgent:
     """A node of whose backlog three reports are staged, and more are to come."""
     agent = await come(controller, "n1")
-    await agent.hear("replay_turn")
+    await agent.receive("replay_turn")
     chunk = agent.chunk(1, *reports(3))
     chunk.ClearField("signature")
-    await agent.say(replay_chunk=chunk)
+    await agent.send(replay_chunk=chunk)
     await until(lambda: [replay.staged for replay in controller.host.node_links.link_manager.replays] == [3])
     return agent
 
@@ -67,7 +67,7 @@ def nodes_of(reply: Any) -> list[str]:
 
 async def test_replay_is_reported_from_admission_to_completion(controller: Controller) -> None:
     agent = await come(controller, "n1")
-    await agent.hear("replay_turn")
+    await agent.receive("replay_turn")
     (replay,) = (await list_reconnects(controller)).reconnects
     assert (replay.node, replay.domain, replay.state) == ("n1", ROOT, REPLAYING)
     assert (replay.reports_total, replay.reports_staged, replay.reports_applied) == (3, 0, 0)
@@ -76,8 +76,8 @@ async def test_replay_is_reported_from_admission_to_completion(controller: Contr
     assert not replay.HasField("rate_per_s")
 
     await controller.clock.advance(seconds=1)
-    await agent.say(replay_chunk=agent.chunk(1, *reports(3)))
-    await agent.hear("lock_released")
+    await agent.send(replay_chunk=agent.chunk(1, *reports(3)))
+    await agent.receive("lock_released")
     (replay,) = (await list_reconnects(controller)).reconnects
     assert replay.state == LIVE
     assert (replay.reports_staged, replay.reports_applied, replay.resumed_reports) == (3, 3, 0)
@@ -89,13 +89,13 @@ async def test_replay_is_reported_from_admission_to_completion(controller: Contr
 
 async def test_interrupted_replay_ends_and_is_replaced_by_the_next(controller: Controller) -> None:
     agent = await stage_three(controller)
-    agent.vanish()
+    agent.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
     (replay,) = (await list_reconnects(controller)).reconnects
     assert (replay.state, replay.reports_staged, replay.reports_applied) == (ENDED, 3, 0)
 
     again = await come(controller, "n1")
-    turn = (await again.hear("replay_turn")).replay_turn
+    turn = (await again.receive("replay_turn")).replay_turn
     assert (turn.staged_sequence, turn.next_chunk) == (3, 2)
     (replay,) = (await list_reconnects(controller)).reconnects
     assert (replay.state, replay.resumed_reports) == (REPLAYING, 3)
@@ -104,18 +104,18 @@ async def test_interrupted_replay_ends_and_is_replaced_by_the_next(controller: C
 async def test_agent_resumes_its_staged_backlog_even_if_the_old_stream_is_still_open(controller: Controller) -> None:
     agent = await stage_three(controller)
     again = ScriptedAgent(controller, "n1", agent.source, run=agent.run)
-    await again.greet(backlog_reports=3, oldest_report=1)
-    turn = (await again.hear("replay_turn")).replay_turn
+    await again.handshake(backlog_reports=3, oldest_report=1)
+    turn = (await again.receive("replay_turn")).replay_turn
     assert (turn.staged_sequence, turn.next_chunk) == (3, 2)
 
 
 async def test_rejected_backlog_is_reported_with_its_reason(controller: Controller) -> None:
     agent = await come(controller, "n1")
-    await agent.hear("replay_turn")
+    await agent.receive("replay_turn")
     chunk = agent.chunk(1, *reports(3))
     chunk.chain_hash = b"\0" * 32
-    await agent.say(replay_chunk=chunk)
-    await agent.hear("isolated")
+    await agent.send(replay_chunk=chunk)
+    await agent.receive("isolated")
     (replay,) = (await list_reconnects(controller)).reconnects
     assert (replay.state, replay.reason) == (QUARANTINED, "CHAIN_BROKEN")
     assert replay.reports_applied == 0
@@ -148,13 +148,13 @@ async def test_replays_are_listed_by_domain_including_subdomains(controller: Con
 
 async def test_nodes_that_wait_to_connect_are_counted(directory: ControllerDirectory) -> None:
     directory.agents["reconnect_limit_per_s"] = 0.1
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         for node in ("n1", "n2"):
             await controller.create_node(node)
         await come(controller, "n1")
         agent = ScriptedAgent(controller, "n2")
         hello = agent.hello(backlog_reports=1, oldest_report=1, handshake_timeout={"seconds": 120})
-        await agent.say(hello=hello)
+        await agent.send(hello=hello)
         await until(lambda: controller.host.node_links.link_manager.admission.waiting == 1)
         assert (await list_reconnects(controller)).deferred_nodes == 1
 
@@ -167,7 +167,7 @@ async def test_malformed_query_is_rejected(controller: Controller, fields: Any) 
 
 
 async def test_standby_has_no_replays(directory: ControllerDirectory) -> None:
-    async with directory.served() as _, directory.served("r2", standby=True) as standby:
+    async with directory.serve() as _, directory.serve("r2", standby=True) as standby:
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await list_reconnects(standby)
         assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE

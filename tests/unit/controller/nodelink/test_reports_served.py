@@ -42,7 +42,7 @@ def version_of(controller: Controller) -> str:
 
 async def connect_agent(controller: Controller, source: str = "s1") -> tuple[ScriptedAgent, Any]:
     agent = ScriptedAgent(controller, source=source)
-    return agent, await agent.greet()
+    return agent, await agent.handshake()
 
 
 async def test_reports_are_acknowledged_after_they_become_events(controller: Controller) -> None:
@@ -51,7 +51,7 @@ async def test_reports_are_acknowledged_after_they_become_events(controller: Con
     await agent.report(2, inventory=observation_pb2.Inventory(hostname="edge-7"))
     acknowledged = 0
     while acknowledged < 2:
-        acknowledged = (await agent.hear("report_ack")).report_ack.sequence
+        acknowledged = (await agent.receive("report_ack")).report_ack.sequence
     state = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
     assert app_state(state).version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
@@ -65,11 +65,11 @@ async def test_each_event_of_a_node_is_written_once(controller: Controller) -> N
     for number in (1, 2, 3):
         event = observation_pb2.LocalEvent(program="backup", type="ran", text=str(number))
         await agent.report(number, local_event=event)
-    while (await agent.hear("report_ack")).report_ack.sequence < 3:
+    while (await agent.receive("report_ack")).report_ack.sequence < 3:
         pass
     assert reports_written(controller) == before + 3
     assert controller.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
-    agent.vanish()
+    agent.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
     _, welcome = await connect_agent(controller)
     assert welcome.welcome.reports_acknowledged == 3
@@ -80,7 +80,7 @@ async def test_backlog_is_batched_into_few_commits(controller: Controller) -> No
     before = controller.replica.state.next_offset
     for number in range(1, 65):
         await agent.report_version(number, f"v{number}")
-    while (await agent.hear("report_ack")).report_ack.sequence < 64:
+    while (await agent.receive("report_ack")).report_ack.sequence < 64:
         pass
     assert version_of(controller) == "v64"
     assert controller.replica.state.next_offset - before < 64
@@ -90,15 +90,15 @@ async def test_resent_report_is_acknowledged_but_not_written_again(controller: C
     agent, _ = await connect_agent(controller)
     for number in (1, 2):
         await agent.report(number, inventory=observation_pb2.Inventory(hostname=f"h{number}"))
-    while (await agent.hear("report_ack")).report_ack.sequence < 2:
+    while (await agent.receive("report_ack")).report_ack.sequence < 2:
         pass
-    agent.vanish()
+    agent.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
     written = reports_written(controller)
     again, welcome = await connect_agent(controller)
     assert welcome.welcome.reports_acknowledged == 2
     await again.report(3, inventory=observation_pb2.Inventory(hostname="h3"))
-    assert (await again.hear("report_ack")).report_ack.sequence == 3
+    assert (await again.receive("report_ack")).report_ack.sequence == 3
     assert reports_written(controller) == written + 1
 
 
@@ -114,19 +114,19 @@ async def test_report_committed_during_the_handshake_is_not_written_twice(contro
     await controller.submit(late_commit)
     written = reports_written(controller)
     await agent.report(1, inventory=observation_pb2.Inventory(hostname="from the old link"))
-    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    assert (await agent.receive("report_ack")).report_ack.sequence == 1
     assert reports_written(controller) == written
 
 
 async def test_report_sequence_survives_a_restart(directory: ControllerDirectory) -> None:
-    async with directory.served() as first:
+    async with directory.serve() as first:
         await first.create_node("n1")
         agent, _ = await connect_agent(first)
         for number in (1, 2, 3):
             await agent.report_version(number, f"v{number}")
-        while (await agent.hear("report_ack")).report_ack.sequence < 3:
+        while (await agent.receive("report_ack")).report_ack.sequence < 3:
             pass
-    async with directory.served() as second:
+    async with directory.serve() as second:
         _, welcome = await connect_agent(second)
         assert welcome.welcome.reports_acknowledged == 3
 
@@ -134,13 +134,13 @@ async def test_report_sequence_survives_a_restart(directory: ControllerDirectory
 async def test_new_source_starts_at_sequence_one(controller: Controller) -> None:
     agent, _ = await connect_agent(controller)
     await agent.report_version(1, "old")
-    await agent.hear("report_ack")
-    agent.vanish()
+    await agent.receive("report_ack")
+    agent.disconnect()
     await until(lambda: len(controller.host.node_links.links) == 0)
     renewed, welcome = await connect_agent(controller, source="s2")
     assert welcome.welcome.reports_acknowledged == 0
     await renewed.report_version(1, "new")
-    await renewed.hear("report_ack")
+    await renewed.receive("report_ack")
     assert version_of(controller) == "new"
 
 
@@ -148,7 +148,7 @@ async def test_sequence_gap_closes_the_link_with_the_expected_number(controller:
     agent, _ = await connect_agent(controller)
     await agent.report_version(1, "1.0")
     await agent.report_version(3, "3.0")
-    end = await agent.hear("goodbye")
+    end = await agent.receive("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
     assert "report is out of sequence: expected 2, got 3" in end.goodbye.message
     assert version_of(controller) in ("", "1.0")
@@ -172,7 +172,7 @@ async def test_invalid_reports_close_the_link_and_change_nothing(controller: Con
     ):
         agent, _ = await connect_agent(controller)
         await agent.report(1, **body)
-        end = await agent.hear("goodbye")
+        end = await agent.receive("goodbye")
         assert end.goodbye.reason == PROTOCOL_ERROR
         assert cause in end.goodbye.message
         await until(lambda: len(controller.host.node_links.links) == 0)
@@ -183,15 +183,15 @@ async def test_inventory_and_later_reports_wait_for_its_chunks(controller: Contr
     agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.report_version(2, "2.0")
-    want = await agent.hear("want_values")
+    want = await agent.receive("want_values")
     assert list(want.want_values.digests) == [sha256_digest(c) for c in CHUNKS]
-    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0]))
-    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
+    await agent.send(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0]))
+    await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    assert (await agent.receive()).WhichOneof("kind") == "heartbeat_ack"
     assert controller.body(ROOT, "nodes/n1", INVENTORY) is None
     assert version_of(controller) == ""
-    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
-    assert (await agent.hear("report_ack")).report_ack.sequence == 2
+    await agent.send(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
+    assert (await agent.receive("report_ack")).report_ack.sequence == 2
     assert version_of(controller) == "2.0"
     blobs = controller.host.node_links.link_manager.blobs
     assert await asyncio.gather(*(blobs.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
@@ -205,14 +205,14 @@ async def test_an_inventory_waits_until_another_replica_has_its_chunks(
     other, (agent, _) = ManualFollower(controller.host.blobs.additions), await connect_agent(controller)
     await controller.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
     await agent.report_version(1, "2.0")
-    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    assert (await agent.receive("report_ack")).report_ack.sequence == 1
     await agent.report(2, inventory=inventory(CHUNKS[0]))
-    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    await agent.hear("heartbeat_ack")
+    await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await agent.receive("heartbeat_ack")
     await controller.idle()
     assert controller.body(ROOT, "nodes/n1", INVENTORY) is None
     await other.copy_all()
-    assert (await agent.hear("report_ack")).report_ack.sequence == 2
+    assert (await agent.receive("report_ack")).report_ack.sequence == 2
 
 
 async def test_blob_waits_for_free_space_without_closing_the_link(
@@ -224,11 +224,11 @@ async def test_blob_waits_for_free_space_without_closing_the_link(
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
     with patch.object(controller.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")):
         for _ in range(3):
-            assert list((await agent.hear("want_values")).want_values.digests) == [chunk.digest]
-            await agent.say(chunk=chunk)
-        await agent.hear("want_values")
-    await agent.say(chunk=chunk)
-    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+            assert list((await agent.receive("want_values")).want_values.digests) == [chunk.digest]
+            await agent.send(chunk=chunk)
+        await agent.receive("want_values")
+    await agent.send(chunk=chunk)
+    assert (await agent.receive("report_ack")).report_ack.sequence == 1
 
 
 async def test_chunk_uploaded_only_by_another_domain_is_requested(controller: Controller) -> None:
@@ -236,9 +236,9 @@ async def test_chunk_uploaded_only_by_another_domain_is_requested(controller: Co
     await controller.host.node_links.link_manager.blobs.put(digest, CHUNKS[0], "other")
     agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
-    assert list((await agent.hear()).want_values.digests) == [digest]
-    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
-    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    assert list((await agent.receive()).want_values.digests) == [digest]
+    await agent.send(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
+    assert (await agent.receive("report_ack")).report_ack.sequence == 1
     assert await controller.host.node_links.link_manager.blobs.owners.reported.find_owning_domains(digest) == {
         "other",
         ROOT,
@@ -250,16 +250,16 @@ async def test_stored_chunks_are_not_requested_again(controller: Controller) -> 
         await controller.host.node_links.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
     agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
-    frame = await agent.hear()
+    frame = await agent.receive()
     assert frame.report_ack.sequence == 1
 
 
 async def test_chunk_with_a_wrong_digest_closes_the_link(controller: Controller) -> None:
     agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
-    await agent.hear("want_values")
-    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=b"forged"))
-    end = await agent.hear("goodbye")
+    await agent.receive("want_values")
+    await agent.send(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=b"forged"))
+    end = await agent.receive("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
     assert "does not match its digest" in end.goodbye.message
 
@@ -268,9 +268,9 @@ async def test_compressed_chunk_is_stored_uncompressed(controller: Controller) -
     agent, _ = await connect_agent(controller)
     digest = sha256_digest(CHUNKS[0])
     await agent.report(1, inventory=inventory(CHUNKS[0]))
-    await agent.hear("want_values")
-    await agent.say(chunk={"digest": digest, "data": zlib.compress(CHUNKS[0]), "is_zlib": True})
-    await agent.hear("report_ack")
+    await agent.receive("want_values")
+    await agent.send(chunk={"digest": digest, "data": zlib.compress(CHUNKS[0]), "is_zlib": True})
+    await agent.receive("report_ack")
     assert await controller.host.node_links.link_manager.blobs.get(digest) == CHUNKS[0]
 
 
@@ -282,18 +282,18 @@ async def test_compressed_chunk_is_stored_uncompressed(controller: Controller) -
 async def test_invalid_compressed_chunk_closes_the_link(controller: Controller, data: bytes, cause: str) -> None:
     agent, _ = await connect_agent(controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
-    await agent.hear("want_values")
-    await agent.say(chunk={"digest": sha256_digest(CHUNKS[0]), "data": data, "is_zlib": True})
-    end = await agent.hear("goodbye")
+    await agent.receive("want_values")
+    await agent.send(chunk={"digest": sha256_digest(CHUNKS[0]), "data": data, "is_zlib": True})
+    end = await agent.receive("goodbye")
     assert end.goodbye.reason == PROTOCOL_ERROR
     assert cause in end.goodbye.message
 
 
 async def test_unrequested_chunk_is_dropped(controller: Controller) -> None:
     agent, _ = await connect_agent(controller)
-    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
-    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    await agent.hear("heartbeat_ack")
+    await agent.send(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
+    await agent.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    await agent.receive("heartbeat_ack")
     assert await controller.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
         sha256_digest(b"junk")
     ]
@@ -304,7 +304,7 @@ async def test_too_many_in_flight_reports_close_the_link(controller: Controller)
     await agent.report(1, inventory=inventory(*CHUNKS))
     for number in range(2, MAX_REPORTS_IN_FLIGHT + 2):
         await agent.report_version(number, "x")
-    end = await agent.hear("goodbye")
+    end = await agent.receive("goodbye")
     assert "in flight" in end.goodbye.message
 
 

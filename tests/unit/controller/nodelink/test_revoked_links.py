@@ -30,7 +30,7 @@ class MtlsHarness:
     """A controller by mutual TLS, with the nodes n1 and n2."""
 
     def __init__(self, controller: Controller, tree: CertificateTree) -> None:
-        self.served = controller
+        self.controller = controller
         self.tree = tree
 
     def leaf(self, name: str, kind: Kind = Kind.NODE, at: datetime | None = None) -> Credentials:
@@ -43,19 +43,21 @@ class MtlsHarness:
         before = self.tree.made_at + timedelta(seconds=1)
         spec.certificates.identity.issued_before.FromDatetime(before.replace(microsecond=0))
         subject = revocation_subject(spec.certificates)
-        await self.served.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
+        await self.controller.submit(lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin"))
 
     def agent(self, node: str, shown: Credentials) -> ScriptedAgent:
-        return ScriptedAgent(self.served, node, shown=shown)
+        return ScriptedAgent(self.controller, node, shown=shown)
 
     def audited(self) -> set[tuple[str, str]]:
-        return {(item.write.body().principal, item.write.body().reason) for item in self.served.replica.state.audits}
+        return {
+            (item.write.body().principal, item.write.body().reason) for item in self.controller.replica.state.audits
+        }
 
 
 @pytest.fixture
 async def harness(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[MtlsHarness]:
     directory = ControllerDirectory(tmp_path / "controller", certificate_tree)
-    async with directory.served() as controller:
+    async with directory.serve() as controller:
         for node in ("n1", "n2"):
             await controller.create_node(node)
         yield MtlsHarness(controller, certificate_tree)
@@ -72,43 +74,43 @@ async def wait_for_stream_error(call: Any) -> grpc.aio.AioRpcError:
 async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(harness: MtlsHarness) -> None:
     old = harness.leaf("n1")
     agent, other = harness.agent("n1", old), harness.agent("n2", harness.leaf("n2"))
-    assert (await agent.greet()).HasField("welcome")
-    assert (await other.greet()).HasField("welcome")
+    assert (await agent.handshake()).HasField("welcome")
+    assert (await other.handshake()).HasField("welcome")
     await harness.revoke("node:n1")
     ended = await wait_for_stream_error(agent.call)
     assert ended.code() is grpc.StatusCode.UNAUTHENTICATED
     assert "was revoked" in str(ended.details())
-    await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
-    assert await other.hear("heartbeat_ack")
+    await other.send(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
+    assert await other.receive("heartbeat_ack")
     again = harness.agent("n1", old)
     assert (await wait_for_stream_error(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    (revoked_caller,) = harness.served.host.signals.read(RevokedCaller)
+    (revoked_caller,) = harness.controller.host.signals.read(RevokedCaller)
     assert revoked_caller.principal == "node:n1"
     await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in harness.audited())
     renewed = harness.agent("n1", harness.leaf("n1", at=utc_now() + timedelta(seconds=2)))
-    assert (await renewed.greet()).HasField("welcome")
+    assert (await renewed.handshake()).HasField("welcome")
 
 
 async def test_relayed_node_is_checked_against_its_own_certificate(harness: MtlsHarness) -> None:
-    relay = ScriptedRelay(harness.served, shown=harness.leaf("relay-1", Kind.RELAY))
-    await relay.greet()
+    relay = ScriptedRelay(harness.controller, shown=harness.leaf("relay-1", Kind.RELAY))
+    await relay.handshake()
     old = harness.leaf("n1")
-    assert (await relay.bring(0, "n1", vouching=old)).HasField("welcome")
-    assert (await relay.bring(1, "n2", vouching=harness.leaf("n2"))).HasField("welcome")
+    assert (await relay.connect_node(0, "n1", vouching=old)).HasField("welcome")
+    assert (await relay.connect_node(1, "n2", vouching=harness.leaf("n2"))).HasField("welcome")
 
     await harness.revoke("node:n1")
 
-    goodbye = (await relay.hear_node(0)).response.goodbye
+    goodbye = (await relay.receive_for_node(0)).response.goodbye
     assert goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
-    assert (await relay.hear_node(0)).HasField("closed")
+    assert (await relay.receive_for_node(0)).HasField("closed")
     await relay.close(0)
-    again = await relay.bring(0, "n1", vouching=old)
+    again = await relay.connect_node(0, "n1", vouching=old)
     assert again.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     assert "was revoked" in again.goodbye.message
-    assert "n2" in {link.node for link in harness.served.host.node_links.links}
+    assert "n2" in {link.node for link in harness.controller.host.node_links.links}
     await until(
         lambda: (
-            [revoked_caller.principal for revoked_caller in harness.served.host.signals.read(RevokedCaller)]
+            [revoked_caller.principal for revoked_caller in harness.controller.host.signals.read(RevokedCaller)]
             == ["node:n1"]
         )
     )
@@ -116,12 +118,12 @@ async def test_relayed_node_is_checked_against_its_own_certificate(harness: Mtls
 
 async def test_revoked_relay_is_disconnected_with_all_its_nodes(harness: MtlsHarness) -> None:
     presented = harness.leaf("relay-1", Kind.RELAY)
-    relay = ScriptedRelay(harness.served, shown=presented)
-    await relay.greet()
-    assert (await relay.bring(0, "n1", vouching=harness.leaf("n1"))).HasField("welcome")
+    relay = ScriptedRelay(harness.controller, shown=presented)
+    await relay.handshake()
+    assert (await relay.connect_node(0, "n1", vouching=harness.leaf("n1"))).HasField("welcome")
     await harness.revoke("relay:relay-1")
     assert (await wait_for_stream_error(relay.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    await until(lambda: not harness.served.host.relay_links.streams)
-    await until(lambda: not len(harness.served.host.node_links.links))
-    again = ScriptedRelay(harness.served, shown=presented)
+    await until(lambda: not harness.controller.host.relay_links.streams)
+    await until(lambda: not len(harness.controller.host.node_links.links))
+    again = ScriptedRelay(harness.controller, shown=presented)
     assert (await wait_for_stream_error(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED

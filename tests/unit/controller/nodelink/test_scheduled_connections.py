@@ -10,18 +10,18 @@ from tools.lab.waiting import until
 
 
 async def may_leave(agent: ScriptedAgent) -> bool:
-    await agent.say(leave_request={"return_after": duration(600)})
-    return bool((await agent.hear("leave_answer")).leave_answer.granted)
+    await agent.send(leave_request={"return_after": duration(600)})
+    return bool((await agent.receive("leave_answer")).leave_answer.granted)
 
 
 async def test_commands_for_a_possibly_departed_agent_wait_until_it_polls_again(
     controller: Controller, clock: Clock
 ) -> None:
     agent = ScriptedAgent(controller)
-    await agent.greet(connect_interval=duration(600))
+    await agent.handshake(connect_interval=duration(600))
     await until(lambda: may_leave(agent))
     command = await issue_command(controller, "n1", semantics=AT_MOST_ONCE)
     await clock.advance(seconds=1)
     assert [delivery.state for delivery in await list_deliveries(controller, command.name)] == [PENDING]
     assert not await may_leave(agent)
-    assert (await agent.hear("command")).command.command_id == command.id
+    assert (await agent.receive("command")).command.command_id == command.id

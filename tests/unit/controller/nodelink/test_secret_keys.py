@@ -52,8 +52,8 @@ async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
     ):
         agent = AgentWithSecrets(controller, shown=own)
         agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=public_key, certificates=certificates)
-        assert (await agent.greet()).HasField("welcome")
-        agent.vanish()
+        assert (await agent.handshake()).HasField("welcome")
+        agent.disconnect()
         found = pinned_key(controller).encryption_key
         recorded.append((found.public_key[:1], *found.certificates))
     assert recorded == [
@@ -69,6 +69,6 @@ async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
 async def test_malformed_encryption_key_is_rejected(controller: Controller, own: Credentials) -> None:
     agent = AgentWithSecrets(controller, shown=own)
     agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=b"short")
-    answer = await agent.greet()
+    answer = await agent.handshake()
     assert "encryption_key must be 32 bytes" in answer.goodbye.message
     assert pinned_key(controller) is None

@@ -47,7 +47,7 @@ async def logged_reports(controller: Controller, node: str = "") -> Logged:
 async def connect_agent(controller: Controller, node: str) -> ScriptedAgent:
     await controller.create_node(node)
     agent = ScriptedAgent(controller, node)
-    await agent.greet()
+    await agent.handshake()
     return agent
 
 
@@ -55,7 +55,7 @@ async def use_up_burst(controller: Controller) -> None:
     agent = await connect_agent(controller, "busy")
     for number in range(1, COMMITS_BURST + 1):
         await agent.report_version(number, "v")
-        await agent.hear("report_ack")
+        await agent.receive("report_ack")
 
 
 async def test_a_lone_report_is_not_delayed(controller: Controller) -> None:
@@ -82,7 +82,7 @@ async def test_reconnecting_nodes_share_a_commit(controller: Controller) -> None
     for number in range(4):
         await controller.create_node(node := f"a{number}-back")
         agent = ScriptedAgent(controller, node)
-        await agent.greet(backlog_reports=7, oldest_report=1)
+        await agent.handshake(backlog_reports=7, oldest_report=1)
         await agent.replay(1, *(build_report(0, "v") for _ in range(7)))
         await controller.idle()
     await controller.clock.advance(seconds=REPLAY_DELAY_S * 1.1)
@@ -99,18 +99,18 @@ async def test_moved_node_does_not_fail_others_in_its_commit(controller: Control
     await controller.idle()
     placement = facts_pb2.Placement(domain="elsewhere", epoch=2)
     await controller.write(Key(ROOT, "nodes/moved", PLACEMENT), placement)
-    assert (await stays.hear("report_ack")).report_ack.sequence == 1
+    assert (await stays.receive("report_ack")).report_ack.sequence == 1
     assert await logged_reports(controller, "moved") == []
 
 
 async def test_a_result_does_not_overtake_the_reports_before_it(controller: Controller) -> None:
     agent = await connect_agent(controller, "n2")
     command = await issue_command(controller, "n2")
-    await agent.hear("command")
+    await agent.receive("command")
     await use_up_burst(controller)
     await agent.report_version(1, "v")
     await controller.idle()
-    await agent.say(result=success_result(command.id))
+    await agent.send(result=success_result(command.id))
     await controller.idle()
     last = {event.WhichOneof("body"): (offset, event) for offset, event in await logged_events(controller)}
     assert last[ACTUAL_STATE][1].subject == "nodes/n2"
@@ -125,7 +125,7 @@ async def test_the_last_report_of_an_agent_that_stops_is_committed(controller: C
     agent = await connect_agent(controller, "n2")
     await use_up_burst(controller)
     await agent.report_version(1, "v")
-    await agent.say(goodbye=AgentGoodbye())
+    await agent.send(goodbye=AgentGoodbye())
     await controller.idle()
     assert len(await logged_reports(controller, "n2")) == 1
 
@@ -138,13 +138,13 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
 
     async def connect(controller: Controller, node: str) -> None:
         agent = agents[node] = ScriptedAgent(controller, node, run="one")
-        durable = (await agent.greet()).welcome.reports_acknowledged
+        durable = (await agent.handshake()).welcome.reports_acknowledged
         assert durable == len(await logged_reports(controller, node))
         for each in made[node][durable:]:
-            await agent.say(report=each)
+            await agent.send(report=each)
 
     for is_last in (False, False, True):
-        async with directory.served() as controller:
+        async with directory.serve() as controller:
             for node in made:
                 if node not in agents:
                     await controller.create_node(node)
@@ -155,10 +155,10 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
                 if rng.random() < 0.5:
                     report.local_event.CopyFrom(observation_pb2.LocalEvent(text=text))
                 made[node].append(report)
-                await agents[node].say(report=report)
+                await agents[node].send(report=report)
                 await controller.clock.advance(seconds=rng.choice((0, 0.001, 0.05)))
                 if rng.random() < 0.1:
-                    agents[node].vanish()
+                    agents[node].disconnect()
                     await connect(controller, node)
             if is_last:
                 await controller.clock.advance(seconds=2 * COMMIT_INTERVAL_S)

@@ -30,7 +30,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDi
 async def relay(controller: Controller) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
     relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
-    assert (await relay.greet()).HasField("welcome")
+    assert (await relay.handshake()).HasField("welcome")
     return relay
 
 
@@ -50,31 +50,31 @@ def sign_frame(
 async def test_relayed_frame_takes_effect_if_the_agent_signed_it(
     controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
-    welcome = (await relay.bring(0, "n1", vouching=own)).welcome
+    welcome = (await relay.connect_node(0, "n1", vouching=own)).welcome
     assert welcome.signed
     await relay.request(0, signed=sign_frame(report_of("v1"), welcome.session_token))
-    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+    assert (await relay.receive_for_node(0)).response.report_ack.sequence == 1
     assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_relayed_attestation_statement_is_not_a_protocol_error(
     controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
-    token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
+    token = (await relay.connect_node(0, "n1", vouching=own)).welcome.session_token
     # An unsolicited statement is not a protocol violation, so the link stays open.
     await relay.request(0, signed=sign_frame(unsigned_statement(token), token))
     await relay.request(0, signed=sign_frame(report_of("v1"), token, number=2))
-    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+    assert (await relay.receive_for_node(0)).response.report_ack.sequence == 1
 
 
 async def test_duplicate_signed_frame_is_ignored(
     controller: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
-    token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
+    token = (await relay.connect_node(0, "n1", vouching=own)).welcome.session_token
     for frame in (unsigned_statement(token), report_of("v9")):
         await relay.request(0, signed=sign_frame(frame, token))
     await relay.request(0, signed=sign_frame(report_of("v1"), token, number=2))
-    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+    assert (await relay.receive_for_node(0)).response.report_ack.sequence == 1
     assert app_state(controller.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
@@ -82,41 +82,41 @@ async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
     controller: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(controller, shown=controller.leaf(Kind.RELAY, "relay-1"), vouching=own)
-    assert (await agent.greet()).welcome.signed
+    assert (await agent.handshake()).welcome.signed
     await agent.report_version(1, "v9")
-    assert "unsigned" in (await agent.hear("goodbye")).goodbye.message
+    assert "unsigned" in (await agent.receive("goodbye")).goodbye.message
 
 
 async def test_a_relay_cannot_send_fragments_for_a_node(relay: ScriptedRelay, own: Credentials) -> None:
-    await relay.bring(0, "n1", vouching=own, resumption={})
+    await relay.connect_node(0, "n1", vouching=own, resumption={})
     await relay.request(0, fragment={"digest": bytes(16), "total_bytes": 100, "data": b"part"})
-    assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
+    assert "unsigned" in (await relay.receive_for_node(0)).response.goodbye.message
 
 
 async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(controller: Controller) -> None:
     relay, nodes = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1")), range(40)
-    await relay.say(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
-    await relay.hear_kind("welcome")
+    await relay.send(hello={"relay": relay.relay, "source": relay.source, "resumption": {}})
+    await relay.receive_kind("welcome")
     public_key, exchange_key = agent_signing_key("n1").public_key, bytes([9]) + bytes(31)
     hello = {"node": "n1", "source": "s", "run": "r", "public_key": public_key, "exchange_key": exchange_key}
     for index in nodes:
         await relay.request(index, hello=hello)
-    await relay.say(heartbeats={"number": 1})
-    await relay.hear_kind("heartbeats")
+    await relay.send(heartbeats={"number": 1})
+    await relay.receive_kind("heartbeats")
     await controller.idle()
-    await relay.say(heartbeats={"number": 2})
-    await relay.hear_kind("heartbeats")
+    await relay.send(heartbeats={"number": 2})
+    await relay.receive_kind("heartbeats")
     challenged = {frame.node for frame in relay.waiting}
     assert 0 < len(challenged) < len(nodes) / 2
-    await relay.say(receipt=1_000_000)
-    assert (await relay.hear()).responses.responses[0].node == max(set(nodes) - challenged)
+    await relay.send(receipt=1_000_000)
+    assert (await relay.receive()).responses.responses[0].node == max(set(nodes) - challenged)
 
 
 async def test_directly_connected_agent_need_not_sign_frames(controller: Controller, own: Credentials) -> None:
     agent = ScriptedAgent(controller, shown=own)
-    assert not (await agent.greet()).welcome.signed
+    assert not (await agent.handshake()).welcome.signed
     await agent.report_version(1, "v1")
-    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    assert (await agent.receive("report_ack")).report_ack.sequence == 1
 
 
 def altered_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
@@ -184,9 +184,9 @@ def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
 async def test_relay_cannot_modify_or_forge_node_frames(
     controller: Controller, relay: ScriptedRelay, own: Credentials, say: Callable[[bytes], nodelink_pb2.ConnectRequest]
 ) -> None:
-    welcome = (await relay.bring(0, "n1", vouching=own)).welcome
+    welcome = (await relay.connect_node(0, "n1", vouching=own)).welcome
     await relay.requests((0, say(welcome.session_token)))
-    end = (await relay.hear_node(0)).response.goodbye
+    end = (await relay.receive_for_node(0)).response.goodbye
     assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     assert len(controller.host.relay_links.streams) == 1

@@ -63,7 +63,7 @@ class LargeHost(SyntheticHost):
 class SlowLinkHarness:
     """A controller, a slow line, and what agents dial."""
 
-    served: Controller
+    controller: Controller
     path: Path
     stack: contextlib.AsyncExitStack
     line: SlowMemoryLink
@@ -108,14 +108,14 @@ class SlowLinkHarness:
     def note_modes(self, applied: Any) -> None:
         for key in applied.select_keys(LINK_STATE):
             node = key.subject.removeprefix("nodes/")
-            self.modes.setdefault(node, []).append(link_state(self.served, node).mode)
+            self.modes.setdefault(node, []).append(link_state(self.controller, node).mode)
 
     async def until(self, is_done: Callable[[], Any], cut_every_s: int = 10_000) -> None:
         for second in range(1, 1_500):
             result = is_done()
             if await result if asyncio.iscoroutine(result) else result:
                 return
-            await self.served.clock.advance(seconds=1)
+            await self.controller.clock.advance(seconds=1)
             if second % cut_every_s == 0:
                 self.line.reset()
         raise AssertionError(f"not done after {self.line.calls} calls: {self.modes}")
@@ -124,18 +124,18 @@ class SlowLinkHarness:
         document = Struct()
         document.update({"text": noise(size_bytes, size_bytes)})
         action = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
-        command = await issue_command(self.served, node, action=action, ttl=duration(3_600))
+        command = await issue_command(self.controller, node, action=action, ttl=duration(3_600))
 
         async def has_succeeded() -> bool:
-            return [delivery.state for delivery in await list_deliveries(self.served, command.name)] == [SUCCEEDED]
+            return [delivery.state for delivery in await list_deliveries(self.controller, command.name)] == [SUCCEEDED]
 
         await self.until(has_succeeded, cut_every_s)
 
     def reported_text(self, node: str) -> Any:
-        return dict(app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
+        return dict(app_state(self.controller.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
 
     def inventory(self, node: str) -> Any:
-        return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
+        return self.controller.body(ROOT, f"nodes/{node}", INVENTORY)
 
 
 @pytest.fixture(autouse=True)
@@ -148,7 +148,7 @@ async def site_with(path: Path, place: str, speed: tuple[float, float]) -> Async
     directory = ControllerDirectory(
         path / "controller", enrollment="open", heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     )
-    async with directory.served() as controller, contextlib.AsyncExitStack() as stack:
+    async with directory.serve() as controller, contextlib.AsyncExitStack() as stack:
         line = SlowMemoryLink(controller.address, *speed)
         site = SlowLinkHarness(controller, path, stack, line, line.address)
         if place == "above the relay":
@@ -172,7 +172,7 @@ async def test_large_frames_resume_across_repeated_disconnects(
         site.start_agent("n1", LargeHost, reports)
         await site.until(lambda: site.inventory("n1"), cut_every_s)
         inventory = site.inventory("n1")
-        blobs = site.served.host.node_links.link_manager.blobs
+        blobs = site.controller.host.node_links.link_manager.blobs
         assert await blobs.missing(get_inventory_chunk_digests(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
@@ -195,17 +195,17 @@ async def test_links_survive_a_bandwidth_drop(tmp_path: Path, place: str) -> Non
             site.start_agent(node, LargeHost)
         await site.until(lambda: all(map(site.inventory, nodes)))
         await site.configure("n1", 60_000)
-        links = list(site.served.host.node_links.links)
+        links = list(site.controller.host.node_links.links)
         site.line.bytes_per_s, site.line.round_trip_s = THIN
         await asyncio.gather(*(site.configure("n1", 61_000 + n * 2) for n in range(3)))
-        await site.served.clock.advance(seconds=120)
+        await site.controller.clock.advance(seconds=120)
         assert [link.end_reason for link in links] == [None] * len(nodes)
 
 
 @pytest.mark.parametrize("place", PLACES)
 async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, place: str) -> None:
     async with site_with(tmp_path, place, THIN) as site:
-        await site.served.clock.advance(seconds=10)  # The relay connects.
+        await site.controller.clock.advance(seconds=10)  # The relay connects.
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.line.sent_bytes > 15_000)
         await site.configure("n1", 100)
@@ -217,9 +217,9 @@ async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(tmp_p
     async with site_with(tmp_path, "above the relay", THIN) as site:
         site.start_agent("n2")
         await site.until(lambda: site.inventory("n2"))
-        link = site.served.host.node_links.links.get("n2")
+        link = site.controller.host.node_links.links.get("n2")
         site.start_agent("n1", LargeHost)
-        await site.served.clock.advance(seconds=20)
+        await site.controller.clock.advance(seconds=20)
         await site.configure("n2", 100)
         assert site.inventory("n1") is None
         await site.until(lambda: site.inventory("n1"))
@@ -232,11 +232,11 @@ async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(tmp_p
     async with site_with(tmp_path, place, FAST) as site:
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.inventory("n1"))
-        [link] = links = site.served.host.node_links.links
+        [link] = links = site.controller.host.node_links.links
         calls, site.line.round_trip_s = site.line.calls, 10_000.0
-        await site.served.clock.advance(seconds=links.timing.leader_silence_s + 1)
+        await site.controller.clock.advance(seconds=links.timing.leader_silence_s + 1)
         assert site.line.calls > calls
-        await site.served.clock.advance(seconds=2 * links.timing.interval_s)
+        await site.controller.clock.advance(seconds=2 * links.timing.interval_s)
         assert not link.is_open
 
 
@@ -253,6 +253,6 @@ async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
         await site.until(lambda: len(store.get_stored_batches()) == len(nodes))
         site.line.heal()
         await site.until(lambda: len(store.get_stored_batches()) < len(nodes))
-        await site.served.clock.advance(seconds=1.9 * site.line.round_trip_s)
-        assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_DEPOSITS
+        await site.controller.clock.advance(seconds=1.9 * site.line.round_trip_s)
+        assert len(site.controller.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_DEPOSITS
         await site.until(lambda: not store.get_stored_batches())

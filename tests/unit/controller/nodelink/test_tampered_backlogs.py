@@ -41,7 +41,7 @@ Chunk = nodelink_pb2.ReplayChunk
 
 @pytest.fixture
 async def controller(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
-    async with ControllerDirectory(tmp_path / "controller", certificate_tree).served() as controller:
+    async with ControllerDirectory(tmp_path / "controller", certificate_tree).serve() as controller:
         await controller.create_node("n1")
         yield controller
 
@@ -60,9 +60,9 @@ def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
 async def reconnect_agent(controller: Controller) -> ScriptedAgent:
     """The node's own agent, behind its lock, with its turn."""
     agent = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
-    welcome = await agent.greet(backlog_reports=REPORTS, oldest_report=1)
+    welcome = await agent.handshake(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked, welcome
-    await agent.hear("replay_turn")
+    await agent.receive("replay_turn")
     return agent
 
 
@@ -170,8 +170,8 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     agent = await reconnect_agent(controller)
     chunk = agent.chunk(1, *backlog())
     tamper(agent, chunk)
-    await agent.say(replay_chunk=chunk)
-    assert (await agent.hear("isolated")).isolated.reason == reason
+    await agent.send(replay_chunk=chunk)
+    assert (await agent.receive("isolated")).isolated.reason == reason
 
     assert fact(controller, ACTUAL_STATE) is None
     assert fact(controller, INVENTORY) is None
@@ -197,13 +197,13 @@ async def test_valid_reports_before_a_violation_also_have_no_effect(controller: 
     head = chain_start(agent.node, agent.source, 1)
     for raw in whole.reports[:2]:
         head = chain_next(head, raw)
-    await agent.say(replay_chunk=Chunk(number=1, first_sequence=1, reports=whole.reports[:2], chain_hash=head))
-    await agent.say(
+    await agent.send(replay_chunk=Chunk(number=1, first_sequence=1, reports=whole.reports[:2], chain_hash=head))
+    await agent.send(
         replay_chunk=Chunk(
             number=2, first_sequence=3, reports=whole.reports[2:], chain_hash=bytes(32), signature=whole.signature
         )
     )
-    assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
+    assert (await agent.receive("isolated")).isolated.reason == "CHAIN_BROKEN"
     assert fact(controller, ACTUAL_STATE) is None
     seen = fact(controller, RECONNECT_INCIDENT).backlog
     assert (seen.reports_staged, seen.chunk, seen.chunk_first_report) == (2, 2, 3)
@@ -214,12 +214,12 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(con
     agent = await reconnect_agent(controller)
     chunk = agent.chunk(1, *backlog())
     flip_a_bit(agent, chunk)
-    await agent.say(replay_chunk=chunk)
-    await agent.hear("isolated")
+    await agent.send(replay_chunk=chunk)
+    await agent.receive("isolated")
     look = await issue_command(controller, "n1")
-    frame = (await agent.hear("command")).command
+    frame = (await agent.receive("command")).command
     assert frame.action.HasField("ping")
-    await agent.say(
+    await agent.send(
         result=nodelink_pb2.CommandResult(command_id=frame.command_id, state=command_pb2.DELIVERY_STATE_SUCCEEDED)
     )
     await wait_for_delivery(controller, look.name, command_pb2.DELIVERY_STATE_SUCCEEDED, "n1")
@@ -232,14 +232,14 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(con
             (held,) = await list_deliveries(controller, change.name)
     assert held.attempts == 0
     await agent.report_version(1, "smuggled")
-    assert (await agent.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+    assert (await agent.receive("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
     # Another incident does not lift the hold.
-    await ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"), key=agent_signing_key("n2")).greet()
+    await ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"), key=agent_signing_key("n2")).handshake()
     again = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
-    welcome = await again.greet(backlog_reports=REPORTS, oldest_report=1)
+    welcome = await again.handshake(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked
-    assert (await again.hear()).isolated.reason == "BACKLOG_REJECTED"
+    assert (await again.receive()).isolated.reason == "BACKLOG_REJECTED"
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
@@ -248,13 +248,13 @@ async def test_isolated_node_is_read_only_until_released_and_then_reconnects(con
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
     await controller.submit(release)
-    assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
+    assert (await again.receive("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
     assert fact(controller, ACTUAL_STATE) is None
     await until(lambda: not len(controller.host.node_links.links))
 
     true = await reconnect_agent(controller)
-    await true.say(replay_chunk=true.chunk(1, *backlog()))
-    assert await true.hear("lock_released")
+    await true.send(replay_chunk=true.chunk(1, *backlog()))
+    assert await true.receive("lock_released")
     assert app_state(fact(controller, ACTUAL_STATE)).version == f"v{REPORTS}"
     resolved = await until(
         lambda: fact(controller, RECONNECT_INCIDENT).HasField("resolve_time") and fact(controller, RECONNECT_INCIDENT)

@@ -27,7 +27,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDi
 
 async def greet(controller: Controller, shown: Credentials) -> None:
     agent = ScriptedAgent(controller, shown=shown)
-    assert (await agent.greet()).HasField("welcome")
+    assert (await agent.handshake()).HasField("welcome")
     agent.call.cancel()
 
 

@@ -57,7 +57,7 @@ class RandomFleet:
     """Records drawn from a seed, one commit at a time."""
 
     def __init__(self, seed: int, nodes: int, domains: tuple[str, ...] = DOMAINS) -> None:
-        self.chance = Random(seed)
+        self.rng = Random(seed)
         self.controller = controller_with_domains()
         self.nodes = nodes
         self._domains = domains
@@ -72,14 +72,14 @@ class RandomFleet:
 
     def step(self) -> None:
         """One commit of some kind."""
-        self.controller.now_ms += self.chance.randrange(1, 100_000)
+        self.controller.now_ms += self.rng.randrange(1, 100_000)
         kinds = ["spec", "desired", "report", "report", "link", "link", "lifecycle", "policy"]
-        kinds += ["waiver", "delete", "move"] if self.chance.random() < 0.3 else []
-        kind = self.chance.choice(kinds)
+        kinds += ["waiver", "delete", "move"] if self.rng.random() < 0.3 else []
+        kind = self.rng.choice(kinds)
         if kind == "policy":
             (self.change_policy if self.controller.now_ms % 3 else self._change_artifact)()
             return
-        subject = f"nodes/n{self.chance.randrange(self.nodes):03}"
+        subject = f"nodes/n{self.rng.randrange(self.nodes):03}"
         if subject not in self.homes:
             self._create(subject)
         elif kind == "move":
@@ -94,19 +94,19 @@ class RandomFleet:
         """Registers hardware for every second node, and has it report some."""
         for subject, domain in list(self.homes.items())[::2]:
             spec = NODE_SPEC.read(self.state, domain, subject) or node_pb2.NodeSpec()
-            inventory = INVENTORY.message(firmware_version=self.chance.choice(VERSIONS))
-            texts = self.chance.choices(REGIONS, k=3)
+            inventory = INVENTORY.message(firmware_version=self.rng.choice(VERSIONS))
+            texts = self.rng.choices(REGIONS, k=3)
             spec.hardware.model, spec.hardware.manufacturing_origin, inventory.hardware.model = texts
             self._write(subject, NODE_SPEC, spec)
             self._write(subject, INVENTORY, inventory)
 
     def _write(self, subject: str, aspect: Aspect, body: Any, **claims: Any) -> None:
         domain = self.homes[subject]
-        claims.setdefault("unconfirmed", self.chance.random() < 0.1)
+        claims.setdefault("unconfirmed", self.rng.random() < 0.1)
         self.controller.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:a", **claims))
 
     def _create(self, subject: str) -> None:
-        domain = self.homes[subject] = self.chance.choice(self._domains)
+        domain = self.homes[subject] = self.rng.choice(self._domains)
         time = timestamp(self.controller.now_ms)
         self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
         placement = facts_pb2.Placement(domain=domain, epoch=1)
@@ -117,12 +117,12 @@ class RandomFleet:
         epoch = self.epochs[subject] = self.epochs.get(subject, 1) + 1
         time = timestamp(self.controller.now_ms)
         old = self.homes[subject]
-        placement = facts_pb2.Placement(domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old)
+        placement = facts_pb2.Placement(domain=self.rng.choice(DOMAINS), epoch=epoch, moved_from_domain=old)
         late = self._late_placements.pop(subject, None)
         if late is not None and late.moved_from_domain != old:
             key = (late.moved_from_domain, subject, PLACEMENT)
             self.controller.submit(lambda p: p.write(*key, late, principal="user:a"))
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self._write(subject, PLACEMENT, placement)
         else:
             self._late_placements[subject] = placement
@@ -131,7 +131,7 @@ class RandomFleet:
         self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
 
     def _spec(self) -> tuple[Aspect, Any]:
-        rng = self.chance
+        rng = self.rng
         tags = [tag for tag in TAGS if rng.random() < 0.4]
         labels = {"site": rng.choice(["s1", "s2"])} if rng.random() < 0.5 else {}
         kind: Any = rng.randrange(6)
@@ -145,28 +145,28 @@ class RandomFleet:
 
     def _desired(self) -> tuple[Aspect, Any]:
         body = node_pb2.DesiredState(
-            components=app(self.chance.choice(VERSIONS)), policy=self.chance.choice(["", "base", "none-such"])
+            components=app(self.rng.choice(VERSIONS)), policy=self.rng.choice(["", "base", "none-such"])
         )
-        if self.chance.random() < 0.3:
-            body.components["agent"].target_version = self.chance.choice(VERSIONS[1:])
+        if self.rng.random() < 0.3:
+            body.components["agent"].target_version = self.rng.choice(VERSIONS[1:])
         return DESIRED_STATE, body
 
     def _report(self) -> tuple[Aspect, Any]:
-        health: Any = self.chance.randrange(5)
+        health: Any = self.rng.randrange(5)
         body = node_pb2.ActualState(
-            components=running_app(self.chance.choice(VERSIONS)), policy_version=self.chance.choice(["", "v1", "v2"])
+            components=running_app(self.rng.choice(VERSIONS)), policy_version=self.rng.choice(["", "v1", "v2"])
         )
         body.runtime.health = health
-        if self.chance.random() < 0.5:
-            body.components[0].configuration.update({"a": self.chance.randrange(3), "b": {"c": "x"}})
+        if self.rng.random() < 0.5:
+            body.components[0].configuration.update({"a": self.rng.randrange(3), "b": {"c": "x"}})
             body.components[0].config_hash = compute_configuration_hash(body.components[0].configuration)
-        if self.chance.random() < 0.7:
-            end_ms = self.controller.now_ms + self.chance.randrange(2_000_000)
+        if self.rng.random() < 0.7:
+            end_ms = self.controller.now_ms + self.rng.randrange(2_000_000)
             end = datetime.fromtimestamp(end_ms / 1000, UTC).isoformat()
-            values = {"certificate_end": end, "peers": str(self.chance.randrange(4))}
+            values = {"certificate_end": end, "peers": str(self.rng.randrange(4))}
             body.components.add(name="gateway", values=values)
-        if self.chance.random() < 0.7:
-            body.components.add(name="agent", version=self.chance.choice(VERSIONS))
+        if self.rng.random() < 0.7:
+            body.components.add(name="agent", version=self.rng.choice(VERSIONS))
             content = self.controller.now_ms % 5
             body.components[-1].digest = ("", *DIGESTS, *DIGESTS)[content]
             body.components[-1].damage = "a file is missing" if self.controller.now_ms % 7 == 0 else ""
@@ -174,7 +174,7 @@ class RandomFleet:
         return ACTUAL_STATE, body
 
     def _link(self) -> tuple[Aspect, Any]:
-        mode: Any = self.chance.randrange(1, 8)
+        mode: Any = self.rng.randrange(1, 8)
         since = timestamp(self.controller.now_ms)
         link = connectivity_pb2.LinkState(mode=mode, since=since)
         if self.controller.now_ms % 3:
@@ -184,20 +184,20 @@ class RandomFleet:
         return LINK_STATE, link
 
     def _lifecycle(self) -> tuple[Aspect, Any]:
-        phase: Any = self.chance.randrange(9)
-        state = self.chance.choice(["", "LIVE_OK", "UPDATING_APPLYING"])
+        phase: Any = self.rng.randrange(9)
+        state = self.rng.choice(["", "LIVE_OK", "UPDATING_APPLYING"])
         return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=phase, state=state)
 
     def _waiver(self) -> tuple[Aspect, Any]:
         waiver = drift_pb2.DriftWaiver(field="components.app.target_version", any_value=True, reason="known")
-        end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
+        end_ms = self.controller.now_ms + self.rng.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
         return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
 
     def _change_artifact(self) -> None:
         """Declares or deletes the artifacts of all versions of the agent in a domain."""
-        domain, digest = self.chance.choice(DOMAINS), self.chance.choice(DIGESTS)
-        there = facts_pb2.Existence(exists=self.chance.random() < 0.8)
+        domain, digest = self.rng.choice(DOMAINS), self.rng.choice(DIGESTS)
+        there = facts_pb2.Existence(exists=self.rng.random() < 0.8)
 
         def decide(proposal: Any) -> None:
             for number, version in enumerate(VERSIONS[1:]):
@@ -208,7 +208,7 @@ class RandomFleet:
         self.controller.submit(decide)
 
     def change_policy(self) -> None:
-        rng = self.chance
+        rng = self.rng
         spec = policy_pb2.PolicySpec(
             version=rng.choice(["v1", "v2"]),
             components=app(rng.choice(VERSIONS)),

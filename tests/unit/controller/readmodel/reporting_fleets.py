@@ -37,7 +37,7 @@ class ReportingFleet(RandomFleet):
 
     def step(self) -> None:
         """One commit of some kind."""
-        rng = self.chance
+        rng = self.rng
         if self._changes_policy_next:
             self._changes_policy_next = False
             self.change_policy()
@@ -69,7 +69,7 @@ class ReportingFleet(RandomFleet):
         last = ACTUAL_STATE.read(self.state, self.homes[subject], subject) or self._report()[1]
         report = node_pb2.ActualState()
         report.CopyFrom(last)
-        choice = self.chance.random()
+        choice = self.rng.random()
         if choice < 0.2:
             report = self._earlier.get(subject, report)
         elif choice < 0.35:
@@ -83,7 +83,7 @@ class ReportingFleet(RandomFleet):
 
     def _change_field(self, message: Any, name: str = "") -> None:
         """Changes a field at any depth. They are taken from the contract, so new ones are tried too."""
-        rng, fields = self.chance, message.DESCRIPTOR.fields_by_name
+        rng, fields = self.rng, message.DESCRIPTOR.fields_by_name
         field = fields[name or rng.choice(sorted(fields))]
         value, inner = getattr(message, field.name), field.message_type
         if rng.random() < 0.15 or (inner is None and field.is_repeated):
@@ -104,31 +104,31 @@ class ReportingFleet(RandomFleet):
 
     def _scalar(self, field: Any) -> Any:
         if field.enum_type is not None:
-            return self.chance.choice(sorted(field.enum_type.values_by_number))
+            return self.rng.choice(sorted(field.enum_type.values_by_number))
         by_type = {FieldDescriptor.TYPE_STRING: VERSIONS, FieldDescriptor.TYPE_BYTES: (b"", b"a")}
         is_flag = field.type == FieldDescriptor.TYPE_BOOL
-        return self.chance.choice((False, True) if is_flag else by_type.get(field.type, range(30)))
+        return self.rng.choice((False, True) if is_flag else by_type.get(field.type, range(30)))
 
     def _time(self) -> Any:
-        return timestamp(self.controller.now_ms + self.chance.choice(_OFFSETS_MS))
+        return timestamp(self.controller.now_ms + self.rng.choice(_OFFSETS_MS))
 
     def _report(self) -> tuple[Aspect, Any]:
         aspect, report = super()._report()
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             report.last_applied_time.CopyFrom(self._time())
-        if report.components and self.chance.random() < 0.4:
-            state = self.chance.choice(node_pb2.UpdateState.values())
+        if report.components and self.rng.random() < 0.4:
+            state = self.rng.choice(node_pb2.UpdateState.values())
             report.components[0].updates.add(state=state, update_time=self._time())
             if state == node_pb2.UPDATE_STATE_FAILED:
                 report.components[0].verification.rejected.reject_time.CopyFrom(self._time())
         return aspect, report
 
     def _lifecycle(self) -> tuple[Aspect, Any]:
-        stage = self.chance.choice([LifecycleStage.ACTIVE] * 8 + [LifecycleStage.DEGRADED] * 3 + [*LifecycleStage])
+        stage = self.rng.choice([LifecycleStage.ACTIVE] * 8 + [LifecycleStage.DEGRADED] * 3 + [*LifecycleStage])
         return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, expire_time=self._time())
 
     def _attestation(self) -> tuple[Aspect, Any]:
-        name = self.chance.choice(["VERIFIED", "VERIFIED", "FAILED", "EXPIRED", "UNKNOWN"])
+        name = self.rng.choice(["VERIFIED", "VERIFIED", "FAILED", "EXPIRED", "UNKNOWN"])
         return ATTESTATION, attestation_pb2.NodeAttestation(
             state=f"INTEGRITY_STATE_{name}", transition_time=self._time(), expire_time=self._time()
         )
@@ -137,7 +137,7 @@ class ReportingFleet(RandomFleet):
         return DROPPED_REPORTS, observation_pb2.DroppedReports(invalid=1, last_time=self._time())
 
     def _change_rules(self) -> None:
-        rng = self.chance
+        rng = self.rng
         mode: Any = rng.choice(artifact_pb2.EnforcementMode.values())
         pinned = ["agent.program"] if rng.random() < 0.8 else []
         rules: list[tuple[Aspect, Any]] = [

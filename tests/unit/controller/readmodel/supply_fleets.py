@@ -26,30 +26,30 @@ class SupplyFleet(RandomFleet):
     def step(self) -> None:
         """One commit of some kind."""
         steps = [self._change_supply_policy, self._verify_releases, self.change_policy]
-        self.chance.choice(steps + [super().step] * 9)()
+        self.rng.choice(steps + [super().step] * 9)()
 
     def _report(self) -> tuple[Aspect, Any]:
         return ACTUAL_STATE, ACTUAL_STATE.message(components=running_app(VERSIONS[1]))
 
     def _change_supply_policy(self) -> None:
-        domain = self.chance.choice(DOMAINS)
-        spec = artifact_pb2.SupplyPolicySpec(min_slsa_build_level=self.chance.randrange(3))
-        if self.chance.random() < 0.7:
+        domain = self.rng.choice(DOMAINS)
+        spec = artifact_pb2.SupplyPolicySpec(min_slsa_build_level=self.rng.randrange(3))
+        if self.rng.random() < 0.7:
             spec.enforcement = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         self.controller.submit(lambda p: p.write(domain, f"domains/{domain}", SUPPLY_POLICY, spec, principal="user:a"))
 
     def _verify_releases(self) -> None:
-        domain = self.chance.choice(DOMAINS[:3])
+        domain = self.rng.choice(DOMAINS[:3])
         records: list[tuple[str, Aspect, Any]] = []
         for number, version in enumerate(VERSIONS[1:]):
             spec = artifact_pb2.ArtifactSpec(component="app", version=version, digest=DIGESTS[0])
             verdict = artifact_pb2.ArtifactVerdict(
                 state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
                 fulfilled=artifact_pb2.Requirement.keys()[1:],
-                slsa_build_level=self.chance.randrange(1, 4),
+                slsa_build_level=self.rng.randrange(1, 4),
                 spec_digest=spec_digest(spec),
                 trust_digest=trust_digest(effective_policy(self.state, domain)),
-                expire_time=timestamp(self.controller.now_ms + self.chance.randrange(600_000)),
+                expire_time=timestamp(self.controller.now_ms + self.rng.randrange(600_000)),
             )
             subject = f"artifacts/app{number}"
             records.append((subject, EXISTENCE, EXISTENCE.message(exists=True)))

@@ -38,7 +38,7 @@ class AssignedFleet(RandomFleet):
         record = NODE_ASSIGNMENT.message()
         for history in histories_on_path(self.state, "edge-a1"):
             if history.revisions:
-                old, new = self.chance.choices(history.revisions, k=2)
+                old, new = self.rng.choices(history.revisions, k=2)
                 record.pins[history.name] = new.id
                 record.steps.add(source=history.name, revision=new.id, previous_revision=old.id)
         return NODE_ASSIGNMENT, record
@@ -82,9 +82,9 @@ def test_samples_match_reading_every_node_even_if_the_index_is_behind(seed: int)
         for _ in range(5):
             fleet.step()
         follower.follow()
-        if fleet.chance.random() < 0.6:
+        if fleet.rng.random() < 0.6:
             follower.settle()
-        if fleet.chance.random() < 0.3:
+        if fleet.rng.random() < 0.3:
             follower.live.columns.mark_stale(follower.live.columns.column("present"))
         check_samples(follower, "edge-a1")
 

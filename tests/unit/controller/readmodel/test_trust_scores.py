@@ -38,7 +38,7 @@ class TrustHarness:
         self.region = region.controller
         self.zone = child_controller(self.region, f"{ZONE}-control", ZONE)
         self.authority = tree.authorities[ZONE].certificate
-        region.state_authority(ZONE, self.authority)
+        region.publish_ca(ZONE, self.authority)
         self.follower, self.now_ms = Follower(self.region), self.region.now_ms
         self.write(aspects.EXISTENCE, exists=True)
         self.write(aspects.PLACEMENT, domain=ZONE, epoch=1)

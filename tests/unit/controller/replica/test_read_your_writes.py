@@ -25,7 +25,7 @@ class LaggingRoot:
         self.changes = Changes()
         self.arrivals = WriteArrivalWaiter(self.state, self.changes)
 
-    def hear(self) -> None:
+    def receive(self) -> None:
         """Receives the region's writes."""
         self.root.receive_from(self.region)
         for commit in self.root.commits[self.state.next_offset :]:
@@ -55,7 +55,7 @@ async def test_response_waits_until_its_events_are_applied_locally(lagging_root:
     await asyncio.sleep(0)
     assert not wait_for_write.done()
 
-    lagging_root.hear()
+    lagging_root.receive()
 
     assert await wait_for_write == response
 

@@ -43,31 +43,31 @@ async def _write(at: Controller, key: Key, body: Any, *, unconfirmed: bool = Fal
 
 
 class PartitionedZone:
-    """The zone's controller `here`, and the root's controller `top`."""
+    """The zone's controller `zone`, and the root's controller `root`."""
 
     def __init__(self, root: Controller, here: Controller) -> None:
-        self.top, self.here = root, here
+        self.root, self.zone = root, here
 
     async def declare(self, key: Key, body: Any) -> None:
         """Creates a resource at the root, and lets the zone know."""
-        await self.top.write(Key(*key[:2], EXISTENCE), EXISTS)
-        await _write(self.top, key, body)
-        await self.here.receive_from(self.top)
+        await self.root.write(Key(*key[:2], EXISTENCE), EXISTS)
+        await _write(self.root, key, body)
+        await self.zone.receive_from(self.root)
 
     async def lose(self, key: Key, loser: Any, winner: Any) -> Any:
         """Creates a conflict. Returns the request that restores the losing value."""
-        await self.top.receive_from(self.here)
-        await _write(self.top, key, loser, unconfirmed=True)
-        await _write(self.here, key, winner)
-        await self.here.receive_from(self.top)
-        conflicts = self.here.state.conflicts
+        await self.root.receive_from(self.zone)
+        await _write(self.root, key, loser, unconfirmed=True)
+        await _write(self.zone, key, winner)
+        await self.zone.receive_from(self.root)
+        conflicts = self.zone.state.conflicts
         conflict_id = conflicts.open_keys[key]
         await until(lambda: conflict_id in conflicts.recorded, "the record")
         assert self.value(key) == winner
-        return conflict_pb2.RestoreConflictValueRequest(name=f"conflicts/{conflict_id}", controller=self.top.name)
+        return conflict_pb2.RestoreConflictValueRequest(name=f"conflicts/{conflict_id}", controller=self.root.name)
 
     def value(self, key: Key) -> Any:
-        winner = self.here.state.winner(key)
+        winner = self.zone.state.winner(key)
         return winner.body() if winner is not None else None
 
 

@@ -125,18 +125,18 @@ async def call(controller: Controller, what: Call, *, dry_run: bool = True) -> A
 
 
 class Pair:
-    """The root's controller `top`, and the zone's controller `here`, which cannot reach it."""
+    """The root's controller `root`, and the zone's controller `zone`, which cannot reach it."""
 
     def __init__(self, root: Controller, here: Controller) -> None:
-        self.top, self.here = root, here
+        self.root, self.zone = root, here
 
     async def declare(self, *flags: str, **fields: Any) -> None:
         record = authority_pb2.AuthorityRecord()
-        record.CopyFrom(self.top.state.authority.records[ZONE])
+        record.CopyFrom(self.root.state.authority.records[ZONE])
         record.autonomy.CopyFrom(authority_pb2.Autonomy(**dict.fromkeys(flags, True)))
         record.MergeFrom(authority_pb2.AuthorityRecord(**fields))
-        await self.top.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
-        await self.here.receive_from(self.top)
+        await self.root.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
+        await self.zone.receive_from(self.root)
 
 
 @contextlib.asynccontextmanager
@@ -153,7 +153,7 @@ async def pair_in(directory: Path) -> AsyncIterator[Pair]:
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     async with pair_in(tmp_path) as made:
         for setup_call in BEFORE:
-            await call(made.here, setup_call, dry_run=False)
+            await call(made.zone, setup_call, dry_run=False)
         yield made
 
 
@@ -162,11 +162,11 @@ async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unre
         await pair.declare(*({OPERATE, POLICIES, VERSIONS} - {flag}))
         for what in (what for needed, what in NEEDS if needed == flag):
             with pytest.raises(InsufficientAutonomy, match=flag):
-                await call(pair.here, what)
+                await call(pair.zone, what)
     await pair.declare()
-    pair.here.scripted.up.add(PARENT)
+    pair.zone.scripted.up.add(PARENT)
     for _, what in NEEDS:
-        await call(pair.here, what)
+        await call(pair.zone, what)
 
 
 async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
@@ -176,19 +176,19 @@ async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
     ):
         await pair.declare(flag)
-        await call(pair.here, what)
+        await call(pair.zone, what)
 
 
 async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    autonomy = describe_site(pair.here.replica, visible_roots=[]).autonomy
+    autonomy = describe_site(pair.zone.replica, visible_roots=[]).autonomy
     assert (autonomy.can_modify_policies, autonomy.can_deploy_versions) == (True, False)
 
 
 async def test_batch_is_restricted_per_item(pair: Pair) -> None:
     await pair.declare(OPERATE)
     items = [{"domain": ZONE, "node_id": "a"}, {"domain": ZONE, "node_id": "b", "desired_state": V2}]
-    reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
+    reply = await call(pair.zone, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
     assert [result.status.metadata.get("permission") for result in reply.results] == [None, VERSIONS]
 
 
@@ -196,19 +196,19 @@ async def test_batch_is_restricted_per_item(pair: Pair) -> None:
 async def test_protective_actions_need_no_flag(pair: Pair, master: str) -> None:
     await pair.declare(master_of_record=master)
     for what in ALWAYS_ALLOWED:
-        await call(pair.here, what, dry_run=False)
+        await call(pair.zone, what, dry_run=False)
     with pytest.raises((InsufficientAutonomy, AuthorityError), match=OPERATE):
-        await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
+        await call(pair.zone, transition("RELEASE_FROM_QUARANTINE"))
 
 
 async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zone(pair: Pair) -> None:
     await pair.declare()
     key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
-    await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
-    await pair.top.receive_from(pair.here)
-    assert key.require(pair.top.state).components["app"].target_version == "2.0"
-    assert is_autonomy_restricted(pair.here.replica)
-    assert not is_autonomy_restricted(pair.top.replica)
+    await pair.zone.write(key, node_pb2.DesiredState(components=app("2.0")))
+    await pair.root.receive_from(pair.zone)
+    assert key.require(pair.root.state).components["app"].target_version == "2.0"
+    assert is_autonomy_restricted(pair.zone.replica)
+    assert not is_autonomy_restricted(pair.root.replica)
 
 
 @pytest.mark.parametrize(("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)])
@@ -217,15 +217,15 @@ async def test_periodic_zone_is_restricted_only_when_its_sync_is_overdue(
 ) -> None:
     async with pair_in(tmp_path) as pair:
         await pair.declare(sync={"mode": f"SYNC_MODE_{mode}", "frequency": timedelta(seconds=60)})
-        await pair.here.clock.advance(seconds=on_time_s - 2)
-        assert not is_autonomy_restricted(pair.here.replica)
-        await pair.here.clock.advance(seconds=4)
-        assert is_autonomy_restricted(pair.here.replica)
+        await pair.zone.clock.advance(seconds=on_time_s - 2)
+        assert not is_autonomy_restricted(pair.zone.replica)
+        await pair.zone.clock.advance(seconds=4)
+        assert is_autonomy_restricted(pair.zone.replica)
 
 
 async def test_only_a_recent_bundle_makes_a_zone_count_as_on_time(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
-        here, began_ms = pair.here, wall_clock_ms()
+        here, began_ms = pair.zone, wall_clock_ms()
         await pair.declare(sync={"mode": "SYNC_MODE_MANUAL"})
         await here.clock.advance(seconds=30)
         assert not is_autonomy_restricted(here.replica)
@@ -240,7 +240,7 @@ async def test_only_a_recent_bundle_makes_a_zone_count_as_on_time(tmp_path: Path
 
 async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
-        top, here = pair.top, pair.here
+        top, here = pair.root, pair.zone
         await pair.declare()
         # A controller corrects the LIVE records that it finds when it starts to serve a domain.
         await here.clock.advance(seconds=3)

@@ -73,7 +73,7 @@ class CallHarness:
 
     service: ScriptedService
     channel: grpc.aio.Channel
-    served: Controller
+    controller: Controller
 
     def unary(self, method: str = "UpdateThing", request: bytes | None = None, **options: Any) -> Any:
         call: Any = self.channel.unary_unary(f"/test.Service/{method}")
@@ -85,7 +85,7 @@ class CallHarness:
         return call(REQUEST.SerializeToString(), timeout=DEADLINE_S)
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
-        records = [item.write.body() for item in self.served.replica.state.audits]
+        records = [item.write.body() for item in self.controller.replica.state.audits]
         return [record for record in records if record.action.startswith("test.Service/")]
 
 
@@ -242,7 +242,7 @@ async def test_rejection_auditing_is_rate_limited_and_counts_suppressed_entries(
     now_s = 1000.0
     clock = SimpleNamespace(monotonic=lambda: now_s)
     monkeypatch.setattr("controller.rpc.calls.time", clock)
-    audit = RejectionAudit(harness.served.replica)
+    audit = RejectionAudit(harness.controller.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
     for _ in range(REJECTIONS_BURST + 7):
         await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
@@ -259,9 +259,9 @@ async def test_rejection_auditing_is_rate_limited_and_counts_suppressed_entries(
 async def test_failed_audit_write_is_counted_in_the_next_entry(
     harness: CallHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    audit = RejectionAudit(harness.served.replica)
+    audit = RejectionAudit(harness.controller.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
-    journal = harness.served.replica.journal()
+    journal = harness.controller.replica.journal()
 
     async def full(decide: Any) -> Any:
         raise JournalOverloaded("too many")

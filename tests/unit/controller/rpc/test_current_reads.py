@@ -35,7 +35,7 @@ async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, ControllerTre
         await tree.start()
         await until(tree["zone"].session_up, "the link")
         await tree["zone"].create_policy("zone", "p1")
-        await until(lambda: root.knows("zone", "p1"), "the zone's policy at the top")
+        await until(lambda: root.has_policy("zone", "p1"), "the zone's policy at the top")
         yield root, tree
 
 
@@ -51,7 +51,7 @@ async def three_levels(tmp_path: Path) -> AsyncIterator[ControllerTree]:
         node = node_pb2.CreateNodeRequest(domain="zone", node_id="n1")
         await fleet.CreateNode(node, timeout=DEADLINE_S, metadata=PRINCIPAL)
         await tree["zone"].create_policy("zone", "p1")
-        await until(lambda: root.knows("zone", "p1"), "the zone's policy at the top")
+        await until(lambda: root.has_policy("zone", "p1"), "the zone's policy at the top")
         yield tree
 
 

@@ -250,11 +250,11 @@ async def test_resumed_conflict_watch_leaks_no_hidden_conflict(tmp_path: Path) -
     async with run_unlinked_federation(tmp_path) as federation:
         pair = await run_conflicting_pair(federation)
         request = conflict_pb2.WatchConflictsRequest(domain="global")
-        first = pair.top.api.watch_conflicts(request, as_caller())
+        first = pair.root.api.watch_conflicts(request, as_caller())
         request.resume_token = (await anext(first)).resume_token
         await first.aclose()
-        await pair.disagree()
-        watch = pair.top.api.watch_conflicts(request, as_caller())
+        await pair.create_conflict()
+        watch = pair.root.api.watch_conflicts(request, as_caller())
         assert (await anext(watch)).bookmark
         await watch.aclose()
 
@@ -280,7 +280,7 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
         await root.stub.CreateRelationship(graph_pb2.CreateRelationshipRequest(spec=spec), **ADMIN)
         last = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec={"version": "v"})
         await root.stub.CreatePolicy(last, **ADMIN)
-        await until(lambda: zone.knows("global", "p"), "the facts of global")
+        await until(lambda: zone.has_policy("global", "p"), "the facts of global")
         await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
 
         graph = graph_pb2.GetGraphRequest(depth=4)

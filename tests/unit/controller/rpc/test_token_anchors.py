@@ -25,19 +25,19 @@ async def resume(controller: Controller, token: str) -> tuple[list[str], str]:
 
 async def test_a_token_works_at_a_lagging_standby_and_at_the_next_leader(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path)
-    async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
+    async with directory.serve("r1") as leader, directory.serve("r2", standby=True) as standby:
         await leader.create_node("n1")
         _, token = await resume(leader, "")
         assert standby.replica.state.next_offset < leader.replica.state.next_offset
         assert (await resume(standby, token))[0] == []
-    async with directory.served("r2") as successor:
+    async with directory.serve("r2") as successor:
         await successor.create_node("n2")
         assert (await resume(successor, token))[0] == ["n2"]
 
 
 async def test_a_standby_rejects_a_token_from_another_history(tmp_path: Path) -> None:
     directory = ControllerDirectory(tmp_path)
-    async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
+    async with directory.serve("r1") as leader, directory.serve("r2", standby=True) as standby:
         _, token = await resume(leader, "")
         await leader.create_node("n1")
         await until(lambda: standby.replica.state.next_offset == leader.replica.state.next_offset)

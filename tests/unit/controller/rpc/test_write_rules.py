@@ -64,12 +64,12 @@ DOMAIN = f"domains/{ZONE}"
 async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
     async with run_partitioned_zone(tmp_path) as zone:
         creation = node_pb2.CreateNodeRequest(node_id="n1")
-        await NodeWrites(zone.here.replica).create_node(creation, OPERATOR)
+        await NodeWrites(zone.zone.replica).create_node(creation, OPERATOR)
         yield zone
 
 
 async def restore(zone: PartitionedZone, request: Any, caller: Caller) -> Any:
-    return await zone.here.api.restore_conflict_value(request, caller)
+    return await zone.zone.api.restore_conflict_value(request, caller)
 
 
 def stage(entered: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
@@ -134,16 +134,16 @@ async def test_operator_cannot_restore_admin_only_records(zone: PartitionedZone,
         await restore(zone, request, OPERATOR)
     assert zone.value(key) == winner
     await restore(zone, request, ADMIN)
-    assert len(zone.here.state.siblings(key)) == 1
+    assert len(zone.zone.state.siblings(key)) == 1
 
 
 async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: PartitionedZone) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
-    await zone.top.receive_from(zone.here)
-    zone.top.scripted.up.add(zone.here.name)
+    await zone.root.receive_from(zone.zone)
+    zone.root.scripted.up.add(zone.zone.name)
     with pytest.raises(Exception, match="requires the domain-admin role"):
-        await zone.top.api.restore_conflict_value(request, OPERATOR)
+        await zone.root.api.restore_conflict_value(request, OPERATOR)
 
 
 async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: PartitionedZone) -> None:
@@ -169,7 +169,7 @@ async def test_operator_cannot_undo_a_decommissioning(zone: PartitionedZone) -> 
     request = await zone.lose(key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY))
     with pytest.raises(AccessDenied, match="reverting a decommissioning"):
         await restore(zone, request, OPERATOR)
-    request.controller = zone.here.name
+    request.controller = zone.zone.name
     await restore(zone, request, OPERATOR)
 
 
@@ -202,7 +202,7 @@ async def test_restored_version_must_pass_the_supply_gate(
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await zone.here.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
+    await zone.zone.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
     with pytest.raises(NotVerified):
         await restore(zone, request, ADMIN)
 
@@ -218,21 +218,21 @@ async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: 
 async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: PartitionedZone, target: str) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState())
-    await zone.top.receive_from(zone.here)
-    await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
-    await zone.here.receive_from(zone.top)
+    await zone.root.receive_from(zone.zone)
+    await zone.root.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
+    await zone.zone.receive_from(zone.root)
     with pytest.raises(AccessDenied, match="has moved out of"):
         await restore(zone, request, ADMIN)
 
 
 async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: PartitionedZone) -> None:
-    record = copy.copy(zone.top.state.authority.records[ZONE])
+    record = copy.copy(zone.root.state.authority.records[ZONE])
     record.autonomy.can_modify_policies = False
     await zone.declare(Key(ZONE, f"domains/{ZONE}", AUTHORITY), record)
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
-    taken = domain_pb2.TransferAuthorityRequest(domain=ZONE, to_controller=zone.top.name, force=True, reason="drill")
-    await zone.top.api.transfer_authority(taken, FLEET_ADMIN)
-    await zone.here.receive_from(zone.top)
+    taken = domain_pb2.TransferAuthorityRequest(domain=ZONE, to_controller=zone.root.name, force=True, reason="drill")
+    await zone.root.api.transfer_authority(taken, FLEET_ADMIN)
+    await zone.zone.receive_from(zone.root)
     with pytest.raises(AuthorityError, match="can_modify_policies"):
         await restore(zone, request, ADMIN)

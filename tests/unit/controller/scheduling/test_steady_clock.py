@@ -23,7 +23,7 @@ class Clocks:
         self.steady = SteadyClock(lambda: self.wall_ms, lambda: self.steady_ms)
         self.steady.parent_ms = lambda: self.parent_ms
 
-    def go_on(self, span_ms: int) -> None:
+    def advance(self, span_ms: int) -> None:
         """Time passes."""
         self.wall_ms += span_ms
         self.steady_ms += span_ms
@@ -34,7 +34,7 @@ class Clocks:
 def test_clock_follows_the_wall_clock_and_small_corrections() -> None:
     clocks = Clocks()
     assert clocks.steady.now_ms() == NOW_MS
-    clocks.go_on(DAY_MS)
+    clocks.advance(DAY_MS)
     clocks.wall_ms += 2_000
     assert clocks.steady.now_ms() == clocks.wall_ms
     clocks.wall_ms -= DAY_MS
@@ -45,7 +45,7 @@ def test_temporary_forward_jump_expires_no_command() -> None:
     clocks = Clocks()
     clocks.wall_ms += DAY_MS
     assert clocks.steady.now_ms() == NOW_MS
-    clocks.go_on(20_000)
+    clocks.advance(20_000)
     assert clocks.steady.now_ms() == NOW_MS + 20_000
     clocks.wall_ms -= DAY_MS
     assert clocks.steady.now_ms() == NOW_MS + 20_000 == clocks.wall_ms
@@ -55,9 +55,9 @@ def test_sustained_forward_jump_is_accepted() -> None:
     clocks = Clocks()
     clocks.wall_ms += DAY_MS
     assert clocks.steady.now_ms() == NOW_MS
-    clocks.go_on(TRUSTED_AFTER_MS)
+    clocks.advance(TRUSTED_AFTER_MS)
     assert clocks.steady.now_ms() == clocks.wall_ms
-    clocks.go_on(1)
+    clocks.advance(1)
     assert clocks.steady.now_ms() == clocks.wall_ms
 
 
@@ -66,7 +66,7 @@ def test_clock_that_starts_ahead_is_capped_by_the_parent_clock() -> None:
     assert clocks.steady.now_ms() == NOW_MS + DAY_MS
     clocks.parent_ms = NOW_MS
     assert clocks.steady.now_ms() == NOW_MS
-    clocks.go_on(1_000)
+    clocks.advance(1_000)
     clocks.parent_ms = None
     assert clocks.steady.now_ms() == NOW_MS + 1_000
 

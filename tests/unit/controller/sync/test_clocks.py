@@ -26,7 +26,7 @@ async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(t
 
     await tree["zone"].create_policy("zone", "p1")
 
-    await until(lambda: tree["global"].knows("zone", "p1"), "the policy at the root")
+    await until(lambda: tree["global"].has_policy("zone", "p1"), "the policy at the root")
     written = tree["global"].replica.state.winner(Key("zone", "policies/p1", POLICY))
     assert written is not None
     lag_ms = wall_clock_ms() - hlc_to_ms(written.stamp)

@@ -38,10 +38,10 @@ async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Controll
     root, zone = await start_pair(tree, DownstreamSection("batch", 9.0))
     await root.create_policy("global", "p")
     assert (await child_of(root)).HasField("next_sync_time")
-    assert not zone.knows("global", "p")
+    assert not zone.has_policy("global", "p")
     session = root.links.children[zone.name]
     await root.clock.advance(seconds=7)
-    await until(lambda: zone.knows("global", "p"), "the batch")
+    await until(lambda: zone.has_policy("global", "p"), "the batch")
     assert root.links.children[zone.name] is session
 
 
@@ -50,7 +50,7 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Contr
     root, zone = await start_pair(tree, DownstreamSection("batch", 300.0))
     await root.create_policy("global", "p")
     await child_of(root)
-    assert not zone.knows("global", "p")
+    assert not zone.has_policy("global", "p")
     if cause == "command":
         request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
         await root.api.issue_command(request, as_caller())
@@ -59,8 +59,8 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(tree: Contr
     else:
         async for _ in zone.links.sync_now(20):
             pass
-        assert zone.knows("global", "p")
-    await until(lambda: zone.knows("global", "p"), "the batch")
+        assert zone.has_policy("global", "p")
+    await until(lambda: zone.has_policy("global", "p"), "the batch")
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ async def test_child_writes_do_not_flush_the_batch(tree: ControllerTree) -> None
     await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
     await until(lambda: root.body(*key), "the child's write")
     await child_of(root)
-    assert not zone.knows("global", "p")
+    assert not zone.has_policy("global", "p")
 
 
 async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: ControllerTree) -> None:
@@ -95,7 +95,7 @@ async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: C
     await tree.start()
     await until(lambda: area.links.children[zone.name].session.last_in_sync_ms, "a first sync")
     await zone.create_policy("zone", "q")
-    await until(lambda: zone.knows("zone", "q"), "the write")
+    await until(lambda: zone.has_policy("zone", "q"), "the write")
 
 
 async def test_link_with_batched_changes_is_healthy(tree: ControllerTree) -> None:
@@ -114,7 +114,7 @@ async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tr
     assert (await child_of(root)).HasField("next_sync_time")
     assert zone.body(*key) is None
     await root.create_policy("global", "p")
-    await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
+    await until(lambda: zone.has_policy("global", "p") and zone.body(*key), "both changes")
 
 
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: ControllerTree) -> None:

@@ -47,7 +47,7 @@ async def test_master_of_record_executes_writes_forwarded_over_one_or_two_hops(t
     assert down.receipt.controller == "zone-control"
     far = await three_levels["global"].create_policy("zone", "from-the-top")
     assert far.receipt.controller == "zone-control"
-    assert three_levels["zone"].knows("zone", "from-the-top")
+    assert three_levels["zone"].has_policy("zone", "from-the-top")
     up = await three_levels["governed"].create_policy("governed", "from-below")
     assert up.receipt.controller == "region-control"
 
@@ -96,7 +96,7 @@ async def test_child_can_forward_only_for_its_own_subtree(childless: ControllerT
         status = status_pb2.Status.FromString(reply.status_details)
         assert "may forward writes" in status.message
         child.call.cancel()
-    assert not childless["global"].knows("global", "usurped")
+    assert not childless["global"].has_policy("global", "usurped")
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ async def test_partition_at_a_later_hop_is_treated_like_one_at_the_next_hop(thre
     assert again.receipt.repeated_request
 
     await three_levels["zone"].start()
-    await until(lambda: three_levels["zone"].knows("zone", "from-the-top"), "the write at its master")
+    await until(lambda: three_levels["zone"].has_policy("zone", "from-the-top"), "the write at its master")
     after = await three_levels["global"].create_policy("zone", "after-the-cut")
     assert after.receipt.controller == "zone-control"
 
@@ -272,7 +272,7 @@ async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a
         near = await zone.create_policy("zone", "second", durable_at="region")
         assert list(near.receipt.durable_at) == ["zone", "region"]
         waiting = asyncio.create_task(zone.create_policy("zone", "third", durable_at="global"))
-        await until(lambda: tree["region"].knows("zone", "third"), "the write one level up")
+        await until(lambda: tree["region"].has_policy("zone", "third"), "the write one level up")
         assert not waiting.done()
         link.heal()
         woken = await waiting

@@ -104,7 +104,7 @@ async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resol
 
     assert b.links.parent is link
     assert await gateway(b) == ("staging", "of b")
-    assert not any(place.knows("staging", "of-b") for place in (root, a))
+    assert not any(place.has_policy("staging", "of-b") for place in (root, a))
     assert not root.replica.state.blocked
     with pytest.raises(grpc.aio.AioRpcError, match="gw-1 not found"):
         await gateway(root)
@@ -170,7 +170,7 @@ async def test_bundles_report_a_collision_to_both_sides(siblings: ControllerTree
         outcome = await carry(exporter, importer, tmp_path / "stick")
         assert outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
         await items(importer, 1)
-    assert root.knows("b", "after")
+    assert root.has_policy("b", "after")
     assert root.replica.state.authority.records["staging"].parent == "a"
 
 
@@ -192,7 +192,7 @@ async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
         reply = await second.create_policy(zone_of_b, "of-b", durable_at="b")
         await in_sync(b, "after")
         await in_sync(first, "later")
-        assert not root.knows(zone_of_b, "of-b")
+        assert not root.has_policy(zone_of_b, "of-b")
         assert list(reply.receipt.durable_at) == [zone_of_b, "b"]
         assert not any(s.domain == zone_of_b for s in b.replica.durability.vectors()["global"])
         assert root.replica.state.keys.list_granted_domains("edge-control") == {"edge"}

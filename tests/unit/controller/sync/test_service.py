@@ -53,7 +53,7 @@ async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(tree: Cont
     for played in children:
         await played.begin(backlog_events=MANY)
     rejection = child(MAX_REPLAYS)
-    await rejection.greet(backlog_events=MANY)
+    await rejection.handshake(backlog_events=MANY)
     goodbye = await rejection.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_BUSY
     assert RETRY_AFTER_MS[0] <= goodbye.retry_after_ms <= RETRY_AFTER_MS[1]
@@ -87,7 +87,7 @@ async def test_child_that_stops_reading_is_disconnected(childless: ControllerTre
     await zone.start()
     await until(zone.session_up, "the child's next session")
     await zone.create_policy("zone", "goes-on")
-    await until(lambda: root.knows("zone", "goes-on"), "a write by the child's next session")
+    await until(lambda: root.has_policy("zone", "goes-on"), "a write by the child's next session")
     child.call.cancel()
 
 
@@ -110,7 +110,7 @@ async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tre
         async for _ in zone.links.sync_now(DEADLINE_S):
             pass
         await until(lambda: not root.links.children, "the end of the session")
-        assert root.knows("zone", f"p-{number}")
+        assert root.has_policy("zone", f"p-{number}")
         assert root.links.peers()[0].last_error == "", "only a lost goodbye leaves an error"
 
 
@@ -137,7 +137,7 @@ async def test_two_hundred_interrupted_sessions_leak_nothing(
         if number % 3:
             await child.compare()
         elif number % 2:
-            await child.greet()
+            await child.handshake()
         child.call.cancel()
 
     listen, listeners = root.replica.changes.listen, Counter[str]()

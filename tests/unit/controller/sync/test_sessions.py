@@ -28,8 +28,8 @@ async def test_child_learns_its_tree_position_at_first_contact(pair: ControllerT
 async def test_events_flow_both_ways(pair: ControllerTree) -> None:
     await pair["global"].create_policy("global", "from-above")
     await pair["zone"].create_policy("zone", "from-below")
-    await until(lambda: pair["zone"].knows("global", "from-above"), "the parent's policy below")
-    await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
+    await until(lambda: pair["zone"].has_policy("global", "from-above"), "the parent's policy below")
+    await until(lambda: pair["global"].has_policy("zone", "from-below"), "the child's policy above")
 
 
 async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(tree: ControllerTree) -> None:
@@ -56,7 +56,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTre
         await until(lambda: not zone.session_up(), "the child sees the cut")
         await zone.create_policy("zone", f"cut-off-{number}")
         link.heal()
-        await until(lambda n=number: root.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
+        await until(lambda n=number: root.has_policy("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
     held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
     await until(lambda: all(root.replica.state.received(s) == n for s, n in held.items()), "equal streams")
     # Nothing was stored twice: each of the child's events is in exactly one of the parent's commits.
@@ -80,7 +80,7 @@ async def test_sessions_resume_by_position_after_disconnects(tree: ControllerTre
 
 async def test_unregistered_controller_is_rejected_as_unknown(childless: ControllerTree) -> None:
     stranger = ScriptedChild(childless["global"], "stranger", "zone")
-    await stranger.greet()
+    await stranger.handshake()
     goodbye = await stranger.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
     assert "stranger" in goodbye.message
@@ -89,7 +89,7 @@ async def test_unregistered_controller_is_rejected_as_unknown(childless: Control
 
 async def test_incompatible_child_receives_the_supported_versions(childless: ControllerTree) -> None:
     child = ScriptedChild(childless["global"], "zone-control", "zone")
-    await child.greet(versions=[99])
+    await child.handshake(versions=[99])
     assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_VERSION
     assert await child.ended()
 
@@ -112,7 +112,7 @@ async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childl
     await zone.start()
     await until(zone.session_up, "a session with the next leadership")
     await zone.create_policy("zone", "afterwards")
-    await until(lambda: root.knows("zone", "afterwards"), "a write after the change of leader")
+    await until(lambda: root.has_policy("zone", "afterwards"), "a write after the change of leader")
 
 
 async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: ControllerTree) -> None:
@@ -150,7 +150,7 @@ async def test_malformed_frame_closes_only_the_session(pair: ControllerTree) -> 
     assert await call.read() is grpc.aio.EOF
     assert pair["zone"].session_up()
     await pair["zone"].create_policy("zone", "unharmed")
-    await until(lambda: root.knows("zone", "unharmed"), "the other session goes on")
+    await until(lambda: root.has_policy("zone", "unharmed"), "the other session goes on")
 
 
 async def test_empty_runs_frame_closes_the_session(childless: ControllerTree) -> None:
@@ -192,8 +192,8 @@ async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_s
     with patch.object(root.log, "append", side_effect=LogUnavailable("the disk is full")):
         await zone.create_policy("zone", "late")
         await until(lambda: "sync paused: event log unavailable" in caplog.text, "a refusal")
-        assert not root.knows("zone", "late")
-    await until(lambda: root.knows("zone", "late"), "what was written meanwhile")
+        assert not root.has_policy("zone", "late")
+    await until(lambda: root.has_policy("zone", "late"), "what was written meanwhile")
     assert zone.links.parent is session
 
 
@@ -231,4 +231,4 @@ async def test_request_to_truncate_unknown_events_closes_the_session(pair: Contr
     first.send(sync_pb2.Frame(truncate=demand))
     await until(lambda: first.closed, "the end of the session")
     await root.create_policy("zone", "later")
-    await until(lambda: root.knows("zone", "later") and zone.knows("zone", "later"), "a new session")
+    await until(lambda: root.has_policy("zone", "later") and zone.has_policy("zone", "later"), "a new session")

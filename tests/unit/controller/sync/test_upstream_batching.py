@@ -143,7 +143,7 @@ async def test_durable_retry_flushes_the_first_attempt(busy: ControllerTree) -> 
 async def test_forwarded_write_is_not_delayed(busy: ControllerTree) -> None:
     reply = await immediately(busy, busy["global"].create_policy("zone", "p1"))
     assert reply.receipt.controller == "zone-control"
-    assert busy["global"].knows("zone", "p1")
+    assert busy["global"].has_policy("zone", "p1")
 
 
 async def test_wait_is_announced_again_after_a_reconnect(idle: ControllerTree) -> None:

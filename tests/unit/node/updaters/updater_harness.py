@@ -120,7 +120,7 @@ class Updater:
         output = self.call("inspect")[1].replace("file_root=", f"file_root={root}")
         return parse_inspection(output, FileChecker(lambda: 0.0))
 
-    def cut_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
+    def interrupt_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
         """Calls the verb again and again. Each time it is killed one program later, until it gets to its end.
 
         Yields after each kill.

@@ -51,7 +51,7 @@ class Application:
         last = self.record.history[0]
         return last.state, last.reason
 
-    def bring_to(self, release: Target, **values: object) -> tuple[UpdateState, str]:
+    def update_to(self, release: Target, **values: object) -> tuple[UpdateState, str]:
         """Declares a release with a configuration."""
         assert release.payload
         shutil.copy(release.payload, self._shared / PAYLOADS_DIRECTORY / payload_file_name(release.digest))

@@ -27,7 +27,7 @@ class Queues:
     """One queue that gets conditions in bulk, and one that gets them individually."""
 
     def __init__(self, seed: int, threshold: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.columns = NodeColumns()
         self.conditions: dict[str, list[Condition]] = {}
         self.packed = AttentionQueue(self.conditions.__getitem__, threshold, self.columns)
@@ -36,7 +36,7 @@ class Queues:
             self.columns.put(node, NodeSummary("a"))
 
     def change_node(self, row: int, kind: AttentionKind) -> Condition:
-        rng = self.chance
+        rng = self.rng
         relay = rng.choice(NODES[:2]) if row > 1 and rng.random() < 0.1 else ""
         domain, severity = rng.choice("aaaab"), rng.choice(list(Severity))
         self.columns.put(NODES[row], NodeSummary(domain, relay=relay))
@@ -45,7 +45,7 @@ class Queues:
         return Condition(kind, domain, subject, severity, since_ms, "", "", nodes=1, relay=relay)
 
     def step(self) -> None:
-        rng = self.chance
+        rng = self.rng
         kind, prefix = rng.choice(list(PREFIXES.items()))
         rows = np.array(sorted(rng.sample(range(len(NODES)), rng.choice([1, 4, 14]))))
         is_bulk, is_resolved = rng.random() < 0.8, rng.random() < 0.3
@@ -79,7 +79,7 @@ def test_packed_conditions_match_individual_ones(seed: int, threshold: int) -> N
     queues = Queues(seed, threshold)
     for _ in range(30):
         queues.step()
-        if queues.chance.random() < 0.6:
+        if queues.rng.random() < 0.6:
             assert describe(queues.packed) == describe(queues.plain)
 
 

@@ -151,9 +151,9 @@ def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
             for number in range(1, 161):
                 fleet.step()
                 fed.follow()
-                if fleet.chance.random() < 0.3:
+                if fleet.rng.random() < 0.3:
                     fed.live.refresh_slice(1)
-                if fleet.chance.random() < 0.5:
+                if fleet.rng.random() < 0.5:
                     with patch.object(feed_module, "MAX_INLINE_SOURCES", 1):
                         await fed.feed.process_pending()
                 if number % 20 == 0:

@@ -20,19 +20,19 @@ class ConflictingPair:
     """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
 
     def __init__(self, root: Controller, zone: Controller) -> None:
-        self.top, self.zone = root, zone
+        self.root, self.zone = root, zone
 
-    async def disagree(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
+    async def create_conflict(self, key: Key = POLICY, upper: Any = None, lower: Any = None) -> conflict_pb2.Conflict:
         """Writes at both controllers during a partition, the zone last, and syncs. Returns the zone's conflict."""
         stamp = ms_to_hlc(time.time_ns() // 1_000_000)
         upper = upper or policy_pb2.PolicySpec(version="from-above")
         lower = lower or policy_pb2.PolicySpec(version="from-zone")
-        await self.top.write(key, upper, "user:up", stamp=stamp)
+        await self.root.write(key, upper, "user:up", stamp=stamp)
         await self.zone.write(key, lower, "user:low", stamp=stamp + 1)
-        await self.zone.receive_from(self.top)
+        await self.zone.receive_from(self.root)
         conflict_id = self.zone.state.conflicts.open_keys[key]
         await until(lambda: conflict_id in self.zone.state.conflicts.recorded, "the record")
-        await self.top.receive_from(self.zone)
+        await self.root.receive_from(self.zone)
         return await self.get(self.zone, f"conflicts/{conflict_id}")
 
     async def get(self, at: Controller, name: str) -> conflict_pb2.Conflict:

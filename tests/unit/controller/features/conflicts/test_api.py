@@ -37,10 +37,10 @@ def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> 
 
 
 async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(pair: ConflictingPair) -> None:
-    conflict = await pair.disagree()
+    conflict = await pair.create_conflict()
     assert conflict.state == OPEN
     assert [s.winner for s in conflict.values] == [True, False]
-    assert {s.controller for s in conflict.values} == {pair.top.name, pair.zone.name}
+    assert {s.controller for s in conflict.values} == {pair.root.name, pair.zone.name}
     values = [json_format.MessageToDict(value.value) for value in conflict.values]
     assert values == [{"version": "from-zone"}, {"version": "from-above"}]
     assert conflict.resource == f"domains/edge-zone-a1/{POLICY.subject}"
@@ -48,13 +48,13 @@ async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_
     [audit] = pair.zone.audited("conflict.recorded")
     assert audit.details["conflict"] == conflict.name.removeprefix("conflicts/")
     assert audit.resource == "domains/edge-zone-a1/policies/base"
-    assert pair.top.audited("conflict.recorded") == [audit]
-    assert (await pair.get(pair.top, conflict.name)) == conflict
+    assert pair.root.audited("conflict.recorded") == [audit]
+    assert (await pair.get(pair.root, conflict.name)) == conflict
 
 
 async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(pair: ConflictingPair) -> None:
-    conflict = await pair.disagree()
-    reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name, request_id="r1"), as_caller())
+    conflict = await pair.create_conflict()
+    reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.root.name, request_id="r1"), as_caller())
     assert reply.conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
     assert reply.receipt.domain == "edge-zone-a1"
     winner = pair.zone.state.winner(POLICY)
@@ -62,21 +62,21 @@ async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_c
     assert winner.body().version == "from-above"
     assert winner.principal == "user:alice"
     assert len(winner.resolves) == 2
-    await pair.top.receive_from(pair.zone)
-    assert pair.top.state.siblings(POLICY) == (winner,)
-    again = await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name, request_id="r1"), as_caller())
+    await pair.root.receive_from(pair.zone)
+    assert pair.root.state.siblings(POLICY) == (winner,)
+    again = await pair.zone.api.restore_conflict_value(restore(conflict, pair.root.name, request_id="r1"), as_caller())
     assert again.receipt.repeated_request
     with pytest.raises(WrongState, match="was already resolved"):
-        await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+        await pair.zone.api.restore_conflict_value(restore(conflict, pair.root.name), as_caller())
 
 
 async def test_a_restoration_is_forwarded_to_the_master_of_record(
     pair: ConflictingPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
-    conflict = await pair.disagree()
-    pair.top.scripted.up.add(pair.zone.name)
-    reply = await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+    conflict = await pair.create_conflict()
+    pair.root.scripted.up.add(pair.zone.name)
+    reply = await pair.root.api.restore_conflict_value(restore(conflict, pair.root.name), as_caller())
     assert reply.receipt.controller == pair.zone.name
     assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
 
@@ -86,18 +86,18 @@ async def test_restoring_on_behalf_of_the_master_requires_autonomy(tmp_path: Pat
         root, limited = await federation.start_root(), authority_pb2.Autonomy()
         region = await federation.start_below(root, "region-control", "region", autonomy=limited)
         zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-        conflict = await ConflictingPair(region, zone).disagree()
+        conflict = await ConflictingPair(region, zone).create_conflict()
         with pytest.raises(AuthorityError, match="is unreachable"):
             await region.api.restore_conflict_value(restore(conflict, region.name), as_caller())
 
 
 async def test_invalid_restorations_are_rejected_with_a_reason(pair: ConflictingPair) -> None:
-    conflict = await pair.disagree()
+    conflict = await pair.create_conflict()
     call = pair.zone.api.restore_conflict_value
     with pytest.raises(InvalidWrite, match="has no value from stranger"):
         await call(restore(conflict, "stranger"), as_caller())
     with pytest.raises(InvalidWrite, match="has no value 99 from global-control"):
-        await call(restore(conflict, pair.top.name, sequence=99), as_caller())
+        await call(restore(conflict, pair.root.name, sequence=99), as_caller())
     with pytest.raises(InvalidWrite, match="controller is required"):
         await call(restore(conflict, ""), as_caller())
     with pytest.raises(NotFound):
@@ -105,12 +105,12 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Conflicting
     with pytest.raises(InvalidWrite, match="conflicts/"):
         await call(conflict_pb2.RestoreConflictValueRequest(name="0f", controller="x"), as_caller())
     with pytest.raises(EtagMismatch):
-        await call(restore(conflict, pair.top.name, etag="old"), as_caller())
+        await call(restore(conflict, pair.root.name, etag="old"), as_caller())
     held = pair.zone.state.siblings(POLICY)
     winner = pair.zone.state.winner(POLICY)
     assert winner is not None
     checked = await call(
-        restore(conflict, pair.top.name, etag=compute_etag(held, winner), validate_only=True), as_caller()
+        restore(conflict, pair.root.name, etag=compute_etag(held, winner), validate_only=True), as_caller()
     )
     assert checked.conflict.state == OPEN
     assert pair.zone.state.siblings(POLICY) == held
@@ -118,7 +118,7 @@ async def test_invalid_restorations_are_rejected_with_a_reason(pair: Conflicting
 
 async def test_restored_placement_gets_the_next_epoch(pair: ConflictingPair) -> None:
     key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
-    conflict = await pair.disagree(
+    conflict = await pair.create_conflict(
         key, facts_pb2.Placement(domain="edge-zone-a1", epoch=4), facts_pb2.Placement(domain="edge-zone-a1", epoch=2)
     )
     await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
@@ -129,8 +129,10 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Con
     names = []
     for number in range(5):
         key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
-        names.append((await pair.disagree(key)).name)
-    await pair.zone.api.restore_conflict_value(restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller())
+        names.append((await pair.create_conflict(key)).name)
+    await pair.zone.api.restore_conflict_value(
+        restore(await pair.get(pair.zone, names[3]), pair.root.name), as_caller()
+    )
 
     async def listed(**fields: Any) -> list[str]:
         found, token = [], ""
@@ -153,7 +155,7 @@ async def test_page_of_blobs_stays_within_the_message_size_limit(
     pair: ConflictingPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(3):
-        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
+        await pair.create_conflict(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
     monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
     found, token, pages = set(), "", 0
     while pages == 0 or token:
@@ -165,14 +167,14 @@ async def test_page_of_blobs_stays_within_the_message_size_limit(
 
 
 async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: ConflictingPair) -> None:
-    first = await pair.disagree()
+    first = await pair.create_conflict()
     request = conflict_pb2.WatchConflictsRequest(domain="edge-zone-a1")
     async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
         assert (await anext(watch)).changed == first
         token = (await anext(watch)).resume_token
-        second = await pair.disagree(Key("edge-zone-a1", "policies/other", aspects.POLICY))
+        second = await pair.create_conflict(Key("edge-zone-a1", "policies/other", aspects.POLICY))
         assert (await anext(watch)).changed == second
-        await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
+        await pair.zone.api.restore_conflict_value(restore(first, pair.root.name), as_caller())
         resolved = (await anext(watch)).changed
         assert (resolved.name, resolved.state) == (first.name, conflict_pb2.CONFLICT_STATE_RESOLVED)
     request.resume_token = token
@@ -183,7 +185,7 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Con
 
 async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(pair: ConflictingPair) -> None:
     large = "x" * (150 * 1024)
-    conflict = await pair.disagree(
+    conflict = await pair.create_conflict(
         POLICY,
         policy_pb2.PolicySpec(version="from-above", display_name=large),
         policy_pb2.PolicySpec(version="from-zone", display_name=large),
@@ -200,16 +202,16 @@ async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versi
             federation, authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
         )
         key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
-        conflict = await pair.disagree(
+        conflict = await pair.create_conflict(
             key, node_pb2.DesiredState(components=app("2.0")), node_pb2.DesiredState(policy="quiet")
         )
         taken = domain_pb2.TransferAuthorityRequest(
-            domain="edge-zone-a1", to_controller=pair.top.name, force=True, reason="drill"
+            domain="edge-zone-a1", to_controller=pair.root.name, force=True, reason="drill"
         )
-        await pair.top.api.transfer_authority(taken, as_caller())
-        await pair.zone.receive_from(pair.top)
+        await pair.root.api.transfer_authority(taken, as_caller())
+        await pair.zone.receive_from(pair.root)
         with pytest.raises(AuthorityError, match="can_deploy_versions"):
-            await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+            await pair.zone.api.restore_conflict_value(restore(conflict, pair.root.name), as_caller())
         reply = await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
         assert reply.receipt.unconfirmed
 
@@ -221,13 +223,13 @@ async def test_historical_conflicts_match_the_list_at_that_time(pair: Conflictin
 
     times, before = [], []
     for number in range(2):
-        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
-        await pair.top.clock.advance(seconds=0.01)
+        await pair.create_conflict(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
+        await pair.root.clock.advance(seconds=0.01)
         times.append(timestamp(time.time_ns() // 1_000_000))
         before.append(await listed())
-        await pair.top.clock.advance(seconds=0.01)
+        await pair.root.clock.advance(seconds=0.01)
     first = before[0][0]
-    await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
+    await pair.zone.api.restore_conflict_value(restore(first, pair.root.name), as_caller())
 
     assert len(await listed(states=[OPEN])) == 1
     for then, wanted in zip(times, before, strict=True):

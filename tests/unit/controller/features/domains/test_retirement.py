@@ -246,9 +246,9 @@ async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(
     await until(lambda: "was retired" in zone.links.peers()[0].last_error, "the refusal")
     item = (await shows(zone, "DOMAIN_RETIRED", "CONTROLLER_DISCONNECTED"))["DOMAIN_RETIRED"]
     assert "by user:alice (closed); region-control has received no events from it since 2" in item
-    assert zone.knows("zone", "meanwhile")
+    assert zone.has_policy("zone", "meanwhile")
     assert await nodes(zone) == ["n1"]
-    assert not region.knows("zone", "meanwhile")
+    assert not region.has_policy("zone", "meanwhile")
     with pytest.raises(WrongState, match="zone was retired"):
         get_bundle_peer(region.config, region.state, zone.name)
 
@@ -300,9 +300,9 @@ async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Contr
 
 async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(tmp_path: Path) -> None:
     async with run_partitioned_zone(tmp_path) as zone:
-        top, versions = zone.top, [policy_pb2.PolicySpec(version=version) for version in "12"]
+        top, versions = zone.root, [policy_pb2.PolicySpec(version=version) for version in "12"]
         await zone.lose(Key(ZONE, "policies/p", POLICY), *versions)
-        await top.receive_from(zone.here)
+        await top.receive_from(zone.zone)
         request = domain_pb2.RetireDomainRequest(name=f"domains/{ZONE}", reason="closed")
         listing = conflict_pb2.ListConflictsRequest()
         assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts

@@ -22,7 +22,7 @@ class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
     def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = root, region, zone
+        self.root, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture
@@ -118,17 +118,17 @@ async def test_release_found_after_a_restart_is_still_processed(tree: Tree) -> N
 
 async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
-    tree.top.scripted.up.add("region-a-control")
-    done = await tree.top.api.transfer_authority(transfer("global-control"), as_caller())
+    tree.root.scripted.up.add("region-a-control")
+    done = await tree.root.api.transfer_authority(transfer("global-control"), as_caller())
     assert done.receipt.controller == "region-a-control"
     assert tree.region.state.authority.records["edge-zone-a1"].next_master == "global-control"
 
 
 async def test_autonomy_does_not_allow_transferring_another_controllers_authority(tree: Tree) -> None:
-    await tree.top.api.transfer_authority(
+    await tree.root.api.transfer_authority(
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
-    await tree.region.receive_from(tree.top)
+    await tree.region.receive_from(tree.root)
     with pytest.raises(AuthorityError, match="requires the master-of-record of region-a"):
         await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
 
@@ -136,7 +136,7 @@ async def test_autonomy_does_not_allow_transferring_another_controllers_authorit
 async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     call = tree.region.api.transfer_authority
     with pytest.raises(WrongState, match="is the root"):
-        await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
+        await tree.root.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
     with pytest.raises(NotFound, match="no authority record"):
         await call(transfer("region-a-control", "nowhere"), as_caller())
     with pytest.raises(NotFound, match="has not been granted a key"):
@@ -144,7 +144,7 @@ async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     with pytest.raises(WrongState, match="already the master-of-record of edge-zone-a1"):
         await call(transfer("edge-zone-a1-control"), as_caller())
     with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
-        await tree.top.api.transfer_authority(transfer("edge-zone-a1-control", "region-a"), as_caller())
+        await tree.root.api.transfer_authority(transfer("edge-zone-a1-control", "region-a"), as_caller())
     with pytest.raises(EtagMismatch):
         await call(transfer("region-a-control", etag="other"), as_caller())
 
@@ -154,7 +154,7 @@ async def test_etag_changes_with_the_record_and_exists_for_the_root(tree: Tree) 
     assert list(before.term_path) == [1, 1, 1]
     await tree.region.api.transfer_authority(transfer("region-a-control", etag=before.etag), as_caller())
     assert (await authority_of(tree.region, "edge-zone-a1")).etag != before.etag
-    assert (await authority_of(tree.top, "global")).etag
+    assert (await authority_of(tree.root, "global")).etag
 
 
 async def test_retry_and_validate_only_write_nothing(tree: Tree) -> None:

@@ -108,7 +108,7 @@ async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: E
         _, info, text = await expect_rpc_error(call)
         assert info.reason == reason, text
         assert secret not in text
-    await until(lambda: set(attempts) <= set(zone.refused()), "every refusal in the audit log")
+    await until(lambda: set(attempts) <= set(zone.audited_rejections()), "every refusal in the audit log")
     assert (await zone.enroll(token, "edge-7", key)).HasField("issued")
 
 
@@ -278,7 +278,7 @@ async def test_recovery_requires_proof_within_the_grace_period(zone: EnrollmentH
     assert await attempt(late, late.key) == "RECOVERY_TOO_LATE"
     assert await attempt(person, person.key) == "RENEWAL_NOT_A_MACHINE"
     assert not zone.audited("certificate.recovered")
-    await until(lambda: "RECOVERY_TOO_LATE" in zone.refused(), "the refusals in the audit log")
+    await until(lambda: "RECOVERY_TOO_LATE" in zone.audited_rejections(), "the refusals in the audit log")
 
 
 async def test_replaced_machine_cannot_recover_with_its_old_key(zone: EnrollmentHarness) -> None:

@@ -56,10 +56,10 @@ class TpmSite:
         self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
         self._stack, self._new_tpm = stack, new_tpm
         self._tls = zone.federation.certificates.client_tls(DOMAIN)
-        self.relay = ScriptedRelay(self, shown=self.by_hand(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
+        self.relay = ScriptedRelay(self, shown=self.issue_manually(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
         self.streams = itertools.count()
 
-    def by_hand(self, kind: Kind, name: str) -> Credentials:
+    def issue_manually(self, kind: Kind, name: str) -> Credentials:
         return TrustFiles.in_directory(self.zone.federation.certificates.leaf(DOMAIN, kind, name)).read()
 
     def channel_as(self, shown: Credentials) -> grpc.aio.Channel:
@@ -84,11 +84,11 @@ class TpmSite:
         assert not await machine.link()
         return machine
 
-    async def in_files(self, node: str = "n1") -> Machine:
+    async def enroll_without_tpm(self, node: str = "n1") -> Machine:
         """Returns a machine that has enrolled without its TPM."""
         machine, key = await self.machine(node), new_tls_key()
         reply = await self.zone.enroll(await self.zone.token(node=node), node, key)
-        machine.own = machine.in_files = self.credentials(key, reply.issued)
+        machine.own = machine.enroll_without_tpm = self.credentials(key, reply.issued)
         return machine
 
     async def list(self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str) -> None:
@@ -101,7 +101,7 @@ class TpmSite:
         spec = endorsement_pb2.TpmManufacturerSpec(certificates=machine.swtpm.manufacturer.root_pem.decode())
         await self._write(domain, "tpm-manufacturers/acme", TPM_MANUFACTURER, spec)
 
-    async def demand_hardware(self) -> None:
+    async def require_hardware_keys(self) -> None:
         await self._write(DOMAIN, f"domains/{DOMAIN}", DOMAIN_SPEC, domain_pb2.DomainSpec(requires_hardware_keys=True))
 
     async def _write(self, domain: str, subject: str, aspect: Any, body: Any, *, exists: bool = True) -> None:
@@ -125,7 +125,7 @@ class TpmSite:
 async def run_tpm_site(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[TpmSite]:
     async with serve_enrollment(federation) as zone, contextlib.AsyncExitStack() as stack:
         site = TpmSite(zone, stack, new_tpm)
-        assert (await site.relay.greet()).HasField("welcome")
+        assert (await site.relay.handshake()).HasField("welcome")
         yield site
 
 
@@ -138,7 +138,7 @@ class Machine:
     def __init__(self, site: TpmSite, swtpm: Swtpm, node: str) -> None:
         self.site, self.swtpm, self.node = site, swtpm, node
         self.agent_key, self.run = Ed25519Signer.generate(), uuid.uuid4().hex
-        self.in_files: Credentials | None = None
+        self.enroll_without_tpm: Credentials | None = None
         self.subject = tpm_enrollment_subject(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
         self.stream = 0
@@ -152,7 +152,7 @@ class Machine:
 
     async def copy_disk(self) -> Machine:
         copy = await self.site.machine(self.node)
-        copy.agent_key, copy.in_files, copy.own = self.agent_key, self.in_files, self.own
+        copy.agent_key, copy.enroll_without_tpm, copy.own = self.agent_key, self.enroll_without_tpm, self.own
         return copy
 
     async def claim(self, token: str = "") -> join_pb2.TpmClaim:
@@ -162,7 +162,7 @@ class Machine:
             secrets_key=self.keys.secrets.public.data,
             node=self.node,
             token=token,
-            certificate=to_der(self.in_files.leaf) if self.in_files else b"",
+            certificate=to_der(self.enroll_without_tpm.leaf) if self.enroll_without_tpm else b"",
             run=self.run,
         )
         for endorsement_key in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
@@ -184,7 +184,9 @@ class Machine:
             activated=[tpm.activate(key, signer, c.blob, c.encrypted_seed) for key, c in pairs],
             tls_certification=tpm.certify(self.keys.tls.wrapped, signer, digest)._asdict(),
             secrets_certification=tpm.certify(self.keys.secrets.wrapped, signer, digest)._asdict(),
-            certificate_signature=sign_with_tls_key(self.in_files.key, message) if self.in_files else b"",
+            certificate_signature=sign_with_tls_key(self.enroll_without_tpm.key, message)
+            if self.enroll_without_tpm
+            else b"",
             agent_signature=self.agent_key.sign(message),
         )
 
@@ -204,18 +206,18 @@ class Machine:
         relay, self.stream = self.site.relay, next(self.site.streams)
         hello = nodelink_pb2.AgentHello(node=self.node, public_key=self.agent_key.public_key, source="s1", run=self.run)
         await relay.request(self.stream, hello=hello)
-        answer = await self.hear("challenge", "goodbye")
+        answer = await self.receive("challenge", "goodbye")
         if answer.HasField("challenge"):
             words = (answer.fence.controller, self.node, "s1", self.run)
             proof = await asyncio.to_thread(sign_challenge, self.agent_key, self.own, words, answer.challenge.nonce)
             proof.encryption_key.public_key = secrets_key
             await relay.request(self.stream, proof=proof)
-            answer = await self.hear("welcome", "goodbye")
+            answer = await self.receive("welcome", "goodbye")
         return str(answer.goodbye.message)
 
-    async def hear(self, *kinds: str) -> Any:
+    async def receive(self, *kinds: str) -> Any:
         while True:
-            frame = (await self.site.relay.hear_node(self.stream)).response
+            frame = (await self.site.relay.receive_for_node(self.stream)).response
             if frame.WhichOneof("kind") in kinds:
                 return frame
 

@@ -102,8 +102,8 @@ async def test_site_can_move_twice_including_directly_under_the_coordinator(tree
     await wait_until_stopped_for_switch(successor)
     last = await start_successor(tree, "zone-b")
     await until(lambda: "zone-b" in root.state.authority.retired, "the end of the second move")
-    assert last.knows("zone-c", "own")
-    assert last.knows("zone-c", "between")
+    assert last.has_policy("zone-c", "own")
+    assert last.has_policy("zone-c", "between")
     claim = ReleaseIndex(last.state).claim("zone-c", "2.0", "app")
     assert claim == ("zone-c", "app", "2.0", release["digest"])
     assert apply_moves(tree["zone"].config) == last.config

@@ -39,7 +39,7 @@ class RestoredSite(MovingSite):
         root.submit(lambda p: moves.close_writers(p, self.move, [region.name]))
         self._closing_runs = root.commits[-1].runs
         root.set_back(backup)
-        root.go_on_after(root.identity.incarnation)
+        root.continue_after_incarnation(root.identity.incarnation)
         root.write_policy(ROOT, "written after the restore")
         root.receive(region.name, region.commits[-2].runs[0])
         self.replica = mock.Mock(state=root.state, identity=root.identity)

@@ -37,9 +37,9 @@ class VisitingFleet(ReportingFleet):
 
     def _link(self) -> tuple[Aspect, Any]:
         aspect, link = super()._link()
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             link.mode = connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
-            return_ms = self.controller.now_ms + self.chance.choice((-DAY_MS, 1, 900 * DAY_MS))
+            return_ms = self.controller.now_ms + self.rng.choice((-DAY_MS, 1, 900 * DAY_MS))
             link.return_time.CopyFrom(timestamp(return_ms))
         return aspect, link
 

@@ -212,7 +212,7 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
     remembered = []
     for _ in range(150):
         fleet.step()
-        if fleet.chance.random() < 0.2:
+        if fleet.rng.random() < 0.2:
             now_ms = fleet.controller.now_ms
             remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
     replica.state = fleet.controller.replayed()
@@ -239,7 +239,7 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
     remembered = []
     for _ in range(100):
         fleet.step()
-        if fleet.chance.random() < 0.1:
+        if fleet.rng.random() < 0.1:
             now_ms = fleet.controller.now_ms
             remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
     replica.state = fleet.controller.replayed()

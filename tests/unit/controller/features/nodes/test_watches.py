@@ -162,7 +162,7 @@ async def test_bookmarks_of_a_standby_stop_advancing_without_its_log(
 ) -> None:
     monkeypatch.setattr(agent_controllers, "FEATURES", FEATURES)
     directory = ControllerDirectory(tmp_path)
-    async with directory.served("r1") as leader, directory.served("r2", standby=True) as standby:
+    async with directory.serve("r1") as leader, directory.serve("r2", standby=True) as standby:
         streams = [
             standby.stub.WatchNodes(node_pb2.WatchNodesRequest()),
             standby.stub.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest()),

@@ -156,7 +156,7 @@ async def test_stopped_controller_learns_of_the_outage_from_its_peer(fleet: Flee
     await fleet.wait(15)
     await fleet.tree["region"].start()
     fleet.tree["region"].links.dial_now()
-    await until(lambda: fleet.tree["region"].knows("global", "top"))
+    await until(lambda: fleet.tree["region"].has_policy("global", "top"))
     await fleet.heal()
     await fleet.wait(3)
     for at in (*ENDS, "global"):
@@ -263,7 +263,7 @@ async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fle
         await region.start()
     await root.start()
     region.links.dial_now()
-    await until(lambda: fleet.tree[ZONE].knows("global", "late"))
+    await until(lambda: fleet.tree[ZONE].has_policy("global", "late"))
     await fleet.wait(5)
     for at in ENDS:
         report = await fleet.report(at)

@@ -156,7 +156,7 @@ async def test_status_reports_leader_fencing_token_and_log_head(
     agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
     for agent in agents:
         await top.create_node(agent.node)
-        await agent.greet()
+        await agent.handshake()
     await top.clock.advance(seconds=1)
     status = await top.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     head = await top.replica.log.head()

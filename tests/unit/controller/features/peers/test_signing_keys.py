@@ -35,7 +35,7 @@ class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
     def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = root, region, zone
+        self.root, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture

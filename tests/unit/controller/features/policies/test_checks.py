@@ -77,7 +77,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
 
 async def create(zone: PartitionedZone, caller: Caller, node: str, **fields: Any) -> Any:
     request = node_pb2.CreateNodeRequest(node_id=node, **fields)
-    return await NodeWrites(zone.here.replica).create_node(request, caller)
+    return await NodeWrites(zone.zone.replica).create_node(request, caller)
 
 
 def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNodeRequest:
@@ -85,38 +85,38 @@ def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNode
 
 
 async def update(zone: PartitionedZone, caller: Caller, path: str, node: str = NODE, **fields: Any) -> Any:
-    return await NodeWrites(zone.here.replica).update_node(update_of(path, node, **fields), caller)
+    return await NodeWrites(zone.zone.replica).update_node(update_of(path, node, **fields), caller)
 
 
 async def delete(zone: PartitionedZone, caller: Caller, node: str = NODE) -> Any:
     request = node_pb2.DeleteNodeRequest(name=node)
-    return await NodeWrites(zone.here.replica).delete_node(request, caller)
+    return await NodeWrites(zone.zone.replica).delete_node(request, caller)
 
 
 async def move(zone: PartitionedZone, caller: Caller, domain: str) -> Any:
     request = node_pb2.MoveNodeRequest(name=NODE, domain=domain)
-    return await NodeWrites(zone.here.replica).move_node(request, caller)
+    return await NodeWrites(zone.zone.replica).move_node(request, caller)
 
 
 async def subdomain(zone: PartitionedZone, domain: str, parent: str = ZONE) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
-    await zone.here.api.create_domain(request, ADMIN)
+    await zone.zone.api.create_domain(request, ADMIN)
 
 
 async def require_approval(zone: PartitionedZone) -> None:
     changed = {"name": f"domains/{ZONE}", "spec": {"requires_approval": True}}
-    await zone.here.api.update_domain(domain_pb2.UpdateDomainRequest(domain=changed), ADMIN)
-    await zone.top.receive_from(zone.here)
+    await zone.zone.api.update_domain(domain_pb2.UpdateDomainRequest(domain=changed), ADMIN)
+    await zone.root.receive_from(zone.zone)
 
 
 async def command(zone: PartitionedZone, caller: Caller, **apply: Any) -> Any:
     request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"apply_config": apply})
-    return await CommandService(zone.here.replica).issue_command(request, caller)
+    return await CommandService(zone.zone.replica).issue_command(request, caller)
 
 
 async def policy(zone: PartitionedZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
     request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
-    return await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(request, caller)
+    return await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).create(request, caller)
 
 
 async def configure(zone: PartitionedZone, caller: Caller, document: dict[str, Any]) -> Any:
@@ -125,7 +125,7 @@ async def configure(zone: PartitionedZone, caller: Caller, document: dict[str, A
 
 async def job(zone: PartitionedZone, caller: Caller, **components: Any) -> Any:
     spec = {"action": {"apply_config": {"components": components}}}
-    return await zone.here.api.create_job(job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller)
+    return await zone.zone.api.create_job(job_pb2.CreateJobRequest(domain=ZONE, job_id="j", spec=spec), caller)
 
 
 WAYS_OUT: dict[str, Way] = {
@@ -147,7 +147,7 @@ async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: 
     await create(zone, OPERATOR, "n2")
     items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
-    reply = await NodeBatches(zone.here.host).batch_update_nodes(batch, READER)
+    reply = await NodeBatches(zone.zone.host).batch_update_nodes(batch, READER)
     assert [result.status.reason for result in reply.results] == ["ACCESS_DENIED", ""]
     tags = [zone.value(Key(ZONE, node, NODE_SPEC)).tags for node in (NODE, "nodes/n2")]
     assert tags == [["pci"], ["mine"]]
@@ -163,7 +163,7 @@ async def test_restoring_a_value_cannot_bypass_enforcement(
 ) -> None:
     request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
     with pytest.raises(AccessDenied, match=LEAVING):
-        await zone.here.api.restore_conflict_value(request, OPERATOR)
+        await zone.zone.api.restore_conflict_value(request, OPERATOR)
 
 
 async def test_node_that_references_an_enforced_policy_stays_under_it(zone: PartitionedZone) -> None:
@@ -210,7 +210,7 @@ async def test_local_declaration_cannot_override_an_enforced_policy(zone: Partit
     await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
     await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})
     await update(zone, ADMIN, "spec.component_type", spec={"component_type": "other"})
-    assert effective_state(zone.here.state, ZONE, NODE).desired.components == app("pinned", {"mode": "strict"})
+    assert effective_state(zone.zone.state, ZONE, NODE).desired.components == app("pinned", {"mode": "strict"})
 
 
 async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: PartitionedZone) -> None:
@@ -230,7 +230,7 @@ async def test_merged_enforced_policy_enforces_only_its_own_keys(zone: Partition
     for mode, tls in (("CONFIGURATION_MODE_MERGE", None), ("CONFIGURATION_MODE_REPLACE", "off")):
         state = {"components": app(configuration={"tls": tls, "debug": 1, "own": 1}), "configuration_mode": mode}
         await update(zone, ADMIN, "desired_state", desired_state=state)
-        desired = effective_state(zone.here.state, ZONE, NODE).desired
+        desired = effective_state(zone.zone.state, ZONE, NODE).desired
         assert MessageToDict(desired.components["app"].configuration) == {"tls": {"on": True}, "own": 1}
     await configure(zone, OPERATOR, {"tls": {"on": True, "port": 1}})
     await update(zone, READER, "spec.tags", spec={"tags": ["pci", "other-keys"]})
@@ -260,8 +260,8 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
         (Key("yard", "bindings/b", ROLE_BINDING), role_binding_spec(Role.OPERATOR, mover.principal)),
         (Key("hall", "policies/pin", POLICY), policy_pb2.PolicySpec(enforced=True, constraints={})),
     ):
-        await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
-        await write_unchecked(zone.here, key, body)
+        await zone.zone.write(Key(*key[:2], EXISTENCE), EXISTS)
+        await write_unchecked(zone.zone, key, body)
     with pytest.raises(AccessDenied, match="enforced policy domains/hall/policies/pin"):
         await move(zone, mover, "yard")
     await move(zone, OPERATOR, "yard")
@@ -270,7 +270,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
 async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(zone: PartitionedZone) -> None:
     await subdomain(zone, "hall")
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await zone.here.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
+    await zone.zone.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
     with pytest.raises(AccessDenied, match=LEAVING):
         await move(zone, ADMIN, "hall")
 
@@ -300,14 +300,14 @@ async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(zo
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
     with pytest.raises(AccessDenied, match=READING):
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
+        await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
 
 
 async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(zone: PartitionedZone) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await require_approval(zone)
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
-    await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
+    await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).delete(deletion, ADMIN)
     with pytest.raises(AccessDenied, match=READING):
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 
@@ -340,12 +340,12 @@ def content(digit: str, component: str = "app") -> artifact_pb2.ArtifactSpec:
 
 async def offer(zone: PartitionedZone, caller: Caller, name: str, spec: Any) -> None:
     request = artifact_pb2.CreateArtifactRequest(domain=ZONE, artifact_id=name, spec=spec)
-    await Artifacts(zone.here.replica).create(request, caller)
+    await Artifacts(zone.zone.replica).create(request, caller)
 
 
 async def gate(zone: PartitionedZone, caller: Caller, **spec: Any) -> None:
     request = artifact_pb2.UpdateSupplyPolicyRequest(policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec})
-    await SupplyPolicyMethods(zone.here.replica).update(request, caller)
+    await SupplyPolicyMethods(zone.zone.replica).update(request, caller)
 
 
 async def test_zone_cannot_choose_the_content_of_an_enforced_version(zone: PartitionedZone) -> None:
@@ -369,13 +369,13 @@ async def test_zone_cannot_block_an_enforced_version(zone: PartitionedZone) -> N
         state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
         fulfilled=[artifact_pb2.REQUIREMENT_SIGNATURE],
         spec_digest=spec_digest(content("1")),
-        trust_digest=trust_digest(effective_policy(zone.here.state, ZONE)),
+        trust_digest=trust_digest(effective_policy(zone.zone.state, ZONE)),
     )
-    await zone.here.write(Key(ZONE, "artifacts/pinned", ARTIFACT_VERDICT), verdict)
+    await zone.zone.write(Key(ZONE, "artifacts/pinned", ARTIFACT_VERDICT), verdict)
     await gate(zone, ADMIN, enforcement=closed)
     deletion = artifact_pb2.DeleteArtifactRequest(name=f"domains/{ZONE}/artifacts/pinned")
     with pytest.raises(AccessDenied, match=LEAVING):
-        await Artifacts(zone.here.replica).delete(deletion, ADMIN)
+        await Artifacts(zone.zone.replica).delete(deletion, ADMIN)
     with pytest.raises(AccessDenied, match=LEAVING):
         await gate(zone, ADMIN, min_slsa_build_level=3)
     await gate(zone, FLEET_ADMIN, min_slsa_build_level=3)
@@ -386,8 +386,8 @@ async def test_write_reads_one_node_per_group_of_equivalent_nodes(
 ) -> None:
     items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
     batch = node_pb2.BatchCreateNodesRequest(items=items)
-    await NodeBatches(zone.here.host).batch_create_nodes(batch, FLEET_ADMIN)
-    await zone.here.replica.nodes.catch_up()
+    await NodeBatches(zone.zone.host).batch_create_nodes(batch, FLEET_ADMIN)
+    await zone.zone.replica.nodes.catch_up()
     read: set[str] = set()
 
     def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
@@ -407,8 +407,8 @@ async def test_check_sees_node_changes_before_the_read_model_does(
     zone: PartitionedZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await update(zone, FLEET_ADMIN, "spec.tags", spec={})
-    await zone.here.replica.nodes.catch_up()
-    monkeypatch.setattr(zone.here.replica.nodes, "refresh_slice", lambda most: False)
+    await zone.zone.replica.nodes.catch_up()
+    monkeypatch.setattr(zone.zone.replica.nodes, "refresh_slice", lambda most: False)
     await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
     with pytest.raises(AccessDenied, match=LEAVING):
         await job(zone, ADMIN, app={"document": {}})

@@ -35,13 +35,13 @@ async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
             spec = policy_pb2.PolicySpec(tags=tags, components=app(configuration={name: 1}))
             await zone.declare(Key(ROOT, f"policies/{name}", POLICY), spec)
         request = node_pb2.CreateNodeRequest(node_id="n1", spec={"labels": {"site": "lyon"}})
-        await NodeWrites(zone.here.replica).create_node(request, ADMIN)
+        await NodeWrites(zone.zone.replica).create_node(request, ADMIN)
         yield zone
 
 
 async def preview(zone: PartitionedZone, caller: Caller, **changes: Any) -> Any:
     request = policy_pb2.PreviewNodeRequest(name=NODE, **changes)
-    reply = await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).preview_node(
+    reply = await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).preview_node(
         request, caller
     )
     return dict(reply.components[0].configuration.items())
@@ -52,7 +52,7 @@ async def test_preview_matches_the_result_of_the_write(zone: PartitionedZone) ->
         spec = policy_pb2.PolicySpec(enforced=enforced, priority=priority, components=app(configuration={"n": number}))
         shown = await preview(zone, ADMIN, policies=[{"name": f"domains/{ZONE}/policies/p{number}", "spec": spec}])
         request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=f"p{number}", spec=spec)
-        await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(request, ADMIN)
+        await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).create(request, ADMIN)
         assert shown == await preview(zone, ADMIN)
 
 
@@ -74,7 +74,7 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: PartitionedZone
 async def test_labels_are_sent_only_with_templated_configuration(zone: PartitionedZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon", **BUILT_IN_LABELS})):
         apply = action_pb2.ResolvedConfig(components={"app": action_pb2.ResolvedComponent(document=document)})
-        add_labels(zone.here.replica.state, ZONE, NODE, apply)
+        add_labels(zone.zone.replica.state, ZONE, NODE, apply)
         assert dict(apply.labels.values) == labels
 
 
@@ -85,7 +85,7 @@ async def test_changed_files_changed_labels_and_unreported_files_are_drift(zone:
     def impacts(configuration: dict[str, Any], **web: Any) -> list[str]:
         desired = node_pb2.DesiredState(components={"web": node_pb2.ComponentSpec(configuration=configuration)})
         actual = node_pb2.ActualState(components=[{"name": "web", "config_hash": "a", **web}])
-        found = file_drifts(AdmissionPolicy(zone.here.replica.state, 0), ZONE, NODE, desired, actual)
+        found = file_drifts(AdmissionPolicy(zone.zone.replica.state, 0), ZONE, NODE, desired, actual)
         return [change.impact for _, change in found]
 
     assert impacts({}, version="1") == impacts(FILES, files={"label_names": ["rack"]}) == []

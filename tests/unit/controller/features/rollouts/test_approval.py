@@ -154,15 +154,15 @@ async def test_an_approval_does_not_cover_a_concurrent_edit(tmp_path: Path, chan
     spec: Any = {"components": app("2.0"), "strategy": GATED, "tags": ["one"]}
     async with run_partitioned_zone(tmp_path) as zone:
         await zone.declare(key, policy_pb2.PolicySpec(**spec))
-        await write_unchecked(zone.top, key, policy_pb2.PolicySpec(**spec | change))
-        await zone.here.clock.advance(seconds=1)
+        await write_unchecked(zone.root, key, policy_pb2.PolicySpec(**spec | change))
+        await zone.zone.clock.advance(seconds=1)
         approval = rollout_pb2.ControlRolloutRequest(
             name=f"domains/{ZONE}/policies/r1", action=rollout_pb2.ROLLOUT_ACTION_APPROVE
         )
-        reply = await RolloutControl(zone.here.replica).control_rollout(approval, ZONE_ADMIN)
+        reply = await RolloutControl(zone.zone.replica).control_rollout(approval, ZONE_ADMIN)
         assert not reply.rollout.awaits_approval
-        await zone.here.receive_from(zone.top)
-        history = read_policy_history(zone.here.state, ZONE, "r1")
+        await zone.zone.receive_from(zone.root)
+        history = read_policy_history(zone.zone.state, ZONE, "r1")
         assert history.awaits_approval
         assert [revision.id for revision in history.revisions if revision.is_approved] == [reply.revision]
 
@@ -180,14 +180,14 @@ async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None
     narrow = policy_pb2.PolicySpec(components=app("2.0"), strategy=GATED, tags=["one"])
     async with run_partitioned_zone(tmp_path) as zone:
         await zone.declare(key, policy_pb2.PolicySpec(strategy=GATED))
-        await zone.here.clock.advance(seconds=1)
+        await zone.zone.clock.advance(seconds=1)
         restoration = await zone.lose(key, policy_pb2.PolicySpec(components=app("6")), narrow)
         approval = rollout_pb2.ControlRolloutRequest(
             name=f"domains/{ZONE}/policies/r1", action=rollout_pb2.ROLLOUT_ACTION_APPROVE
         )
-        reply = await RolloutControl(zone.here.replica).control_rollout(approval, ZONE_ADMIN)
-        await zone.here.api.restore_conflict_value(restoration, FLEET_ADMIN)
-        history = read_policy_history(zone.here.state, ZONE, "r1")
+        reply = await RolloutControl(zone.zone.replica).control_rollout(approval, ZONE_ADMIN)
+        await zone.zone.api.restore_conflict_value(restoration, FLEET_ADMIN)
+        history = read_policy_history(zone.zone.state, ZONE, "r1")
         assert history.awaits_approval
         assert [revision.id for revision in history.revisions if revision.is_approved] == [reply.revision]
 
@@ -256,20 +256,20 @@ async def test_a_job_waits_for_the_approval_that_it_asks_for(controller: Control
 
 async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None:
     async with run_partitioned_zone(tmp_path) as zone:
-        zone.top.scripted.up.add(zone.here.name)
-        above = RolloutControl(zone.top.replica)
+        zone.root.scripted.up.add(zone.zone.name)
+        above = RolloutControl(zone.root.replica)
         creation = policy_pb2.CreatePolicyRequest(
             domain=ZONE, policy_id="r1", spec={"components": app("2.0"), "strategy": GATED}
         )
         name = (
-            await PolicyMethods(zone.here.replica, AsyncMock(return_value=None), AsyncMock()).create(
+            await PolicyMethods(zone.zone.replica, AsyncMock(return_value=None), AsyncMock()).create(
                 creation, FLEET_ADMIN
             )
         ).policy.name
-        await zone.top.receive_from(zone.here)
+        await zone.root.receive_from(zone.zone)
         approval = rollout_pb2.ControlRolloutRequest(name=name, action=rollout_pb2.ROLLOUT_ACTION_APPROVE)
         with pytest.raises(AccessDenied, match="another user must approve"):
             await above.control_rollout(approval, FLEET_ADMIN)
-        assert read_policy_history(zone.here.state, ZONE, "r1").awaits_approval
+        assert read_policy_history(zone.zone.state, ZONE, "r1").awaits_approval
         reply = await above.control_rollout(approval, ZONE_ADMIN)
         assert reply.rollout.approver == ZONE_ADMIN.principal

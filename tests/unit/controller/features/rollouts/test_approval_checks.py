@@ -90,12 +90,12 @@ async def test_node_write_cannot_change_its_version(controller: Controller) -> N
 async def test_version_cannot_be_restored_from_a_conflict(tmp_path: Path) -> None:
     async with run_partitioned_zone(tmp_path) as zone:
         demand = domain_pb2.DomainSpec(requires_approval=True)
-        await zone.top.write(Key("global", "domains/global", DOMAIN_SPEC), demand)
+        await zone.root.write(Key("global", "domains/global", DOMAIN_SPEC), demand)
         key = Key(ZONE, "nodes/n1", DESIRED_STATE)
         await zone.declare(key, node_pb2.DesiredState())
         request = await zone.lose(key, V2, node_pb2.DesiredState(components=app("1")))
         with pytest.raises(WrongState, match="requires approval"):
-            await zone.here.api.restore_conflict_value(request, FLEET_ADMIN)
+            await zone.zone.api.restore_conflict_value(request, FLEET_ADMIN)
 
 
 async def test_other_node_writes_need_no_approval(controller: Controller) -> None:

@@ -169,16 +169,16 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
     async with run_partitioned_zone(tmp_path) as zone:
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
-        zone.top.scripted.up.add(zone.here.name)
+        zone.root.scripted.up.add(zone.zone.name)
         await zone.declare(Key(ZONE, "policies/r1", POLICY), POLICY.message(components=app("2.0"), strategy={}))
-        above = RolloutControl(zone.top.replica)
+        above = RolloutControl(zone.root.replica)
         request = rollout_pb2.ControlRolloutRequest(
             name=f"domains/{ZONE}/policies/r1", action=rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="urgent"
         )
         with pytest.raises(AccessDenied, match="overriding a freeze"):
             await above.control_rollout(request, ZONE_ADMIN)
         await above.control_rollout(request, FLEET_ADMIN)
-        assert exception_key(ZONE, request.name).require(zone.here.state).freeze_domain == ROOT
+        assert exception_key(ZONE, request.name).require(zone.zone.state).freeze_domain == ROOT
 
 
 async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(controller: Controller) -> None:

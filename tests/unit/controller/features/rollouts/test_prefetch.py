@@ -60,7 +60,7 @@ class Surroundings:
     async def fetch(self, digest: str) -> None:
         self.fetched.append(digest)
 
-    async def told(self) -> set[str]:
+    async def notified_nodes(self) -> set[str]:
         """Runs another pass, and returns the nodes that are asked to prefetch content."""
         await self.ahead.fetch_due()
         await self.ahead.run_pass()
@@ -85,20 +85,20 @@ async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_a
         await start_rollout(controller)
         await wait_for_rollout_state(controller, RUNNING)
         await controller.replica.nodes.catch_up()
-        assert await around.told() == set()
+        assert await around.notified_nodes() == set()
         around.downloads = MAX_DOWNLOADS
-        assert (await around.told(), around.fetched) == (set(), [NEW])
+        assert (await around.notified_nodes(), around.fetched) == (set(), [NEW])
         around.downloads -= 1
-        assert len(await around.told()) == 1
-        assert await around.told() == {"n1", "n2"}
+        assert len(await around.notified_nodes()) == 1
+        assert await around.notified_nodes() == {"n1", "n2"}
 
         freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
         await set_constraints(controller, constraints=CLOSED, freezes=[freeze])
-        assert await around.told() == set()
+        assert await around.notified_nodes() == set()
         await set_constraints(controller, constraints=CLOSED)
-        assert await around.told()
+        assert await around.notified_nodes()
         await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
-        assert (await around.told(), around.fetched) == (set(), [NEW])
+        assert (await around.notified_nodes(), around.fetched) == (set(), [NEW])
 
 
 async def test_nothing_is_fetched_before_the_approval(controller: Controller) -> None:
@@ -106,8 +106,8 @@ async def test_nothing_is_fetched_before_the_approval(controller: Controller) ->
     await start_rollout(controller, needs_approval=True)
     await wait_for_rollout_state(controller, rollout_pb2.ROLLOUT_STATE_WAITING)
     around = Surroundings(controller, "n1")
-    await around.told()
-    assert (await around.told(), around.fetched) == (set(), [])
+    await around.notified_nodes()
+    assert (await around.notified_nodes(), around.fetched) == (set(), [])
 
 
 async def test_a_rollback_prefetches_the_stable_release(controller: Controller) -> None:
@@ -120,8 +120,8 @@ async def test_a_rollback_prefetches_the_stable_release(controller: Controller) 
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
     await controller.clock.advance(seconds=10)
     around = Surroundings(controller, "n1")
-    await around.told()
-    assert (await around.told(), around.fetched) == ({"n1"}, [OLD])
+    await around.notified_nodes()
+    assert (await around.notified_nodes(), around.fetched) == ({"n1"}, [OLD])
 
 
 async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(controller: Controller) -> None:
@@ -133,8 +133,8 @@ async def test_a_paused_rollout_is_not_evaluated_until_it_is_resumed(controller:
         await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_PAUSE)
         await controller.clock.advance(seconds=10)
         for _ in range(2):
-            await around.told()
+            await around.notified_nodes()
         with patch.object(RolloutNodes, "select", side_effect=AssertionError):
-            assert (await around.told(), around.fetched) == (set(), [NEW])
+            assert (await around.notified_nodes(), around.fetched) == (set(), [NEW])
         await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
-        assert await around.told() == {"n2"}
+        assert await around.notified_nodes() == {"n2"}

@@ -35,7 +35,7 @@ class Host(NamedTuple):
     #: The configuration digest of a second component. Empty: it has none.
     db: str = ""
 
-    def says(self) -> Measurements:
+    def measurements(self) -> Measurements:
         files = [(BESIDE, register_value(self.beside)), (GATEWAY, register_value(self.gateway))]
         configs = ({"db": self.db} if self.db else {}) | {"gateway": register_value(self.config)}
         registers = {
@@ -72,7 +72,7 @@ def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.
 
 
 def first_baseline() -> Baseline:
-    new_baseline = appraise(Host().says(), PINNED, Baseline()).new_baseline
+    new_baseline = appraise(Host().measurements(), PINNED, Baseline()).new_baseline
     assert new_baseline is not None
     return new_baseline
 
@@ -115,19 +115,19 @@ def test_only_measurements_declared_by_the_update_may_change(
     baseline = first_baseline()
     for update in sent:
         baseline = add_planned_update(baseline, update)
-    verdict = appraise(host.says(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
+    verdict = appraise(host.measurements(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
 def test_only_the_unexpected_files_are_findings() -> None:
     baseline = add_planned_update(first_baseline(), V2)
-    (finding,) = appraise(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
+    (finding,) = appraise(Host(gateway=2, beside=7).measurements(), PINNED, baseline).findings
     assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, register_value(7))]
 
 
 def test_installed_update_is_no_longer_pending() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(Host(gateway=1).measurements(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
     assert baseline.updates[0].HasField("accept_time")
     # The node gets it again with each new link.
     assert add_planned_update(baseline, V2) is baseline
@@ -157,7 +157,7 @@ def test_number_of_uninstalled_updates_is_limited() -> None:
 
 def test_operator_accepted_measurements_override_those_of_the_update() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    measurements = Host(gateway=7).says()
+    measurements = Host(gateway=7).measurements()
     after = accept_measurements(measurements.registers, KEY, PINNED, baseline)
     verdict = appraise(measurements, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
     assert verdict.evidence is AttestationEvidence.HOLDS
@@ -173,7 +173,7 @@ def test_previous_version_is_recognized_without_artifact_measurements(back_to: s
     baseline = add_planned_update(baseline, update(config=3))
     baseline = accept_installed_updates(baseline, reports(2, 3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version=back_to))
-    verdict = appraise(Host(config=3).says(), PINNED, baseline)
+    verdict = appraise(Host(config=3).measurements(), PINNED, baseline)
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
@@ -181,7 +181,7 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
     baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
     baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(Host(gateway=1).measurements(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
 
 
 def beside(version: int) -> Update:
@@ -197,20 +197,20 @@ def test_components_are_updated_and_accepted_separately() -> None:
     only_gateway.components.add(name="beside", version="1.0")
     baseline = accept_installed_updates(baseline, only_gateway, NOW_MS)
     for host, holds in ((Host(2, 1), True), (Host(2, 2), True), (Host(1, 2), False)):
-        assert (appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS) is holds
+        assert (appraise(host.measurements(), PINNED, baseline).evidence is AttestationEvidence.HOLDS) is holds
     both = reports(2)
     both.components.add(name="beside", version="2.0").updates.add(
         version="2.0", previous_version="1.0", state=node_pb2.UPDATE_STATE_SUCCEEDED
     )
     baseline = accept_installed_updates(baseline, both, NOW_MS)
-    assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
+    assert appraise(Host(2, 1).measurements(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
     back = add_planned_update(add_planned_update(baseline, Update(component="gateway", version="1.0")), beside(3))
-    assert appraise(Host(1, 2).says(), PINNED, back).evidence is AttestationEvidence.HOLDS
+    assert appraise(Host(1, 2).measurements(), PINNED, back).evidence is AttestationEvidence.HOLDS
 
 
 def test_the_configuration_of_every_component_is_attested_until_its_removal() -> None:
     def holds(host: Host) -> bool:
-        return appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
+        return appraise(host.measurements(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
 
     baseline = first_baseline()
     assert not holds(Host(db=register_value(5)))
@@ -242,5 +242,5 @@ def test_the_configuration_of_every_component_is_attested_until_its_removal() ->
     ],
 )
 def test_an_uninspected_component_proves_nothing_and_hides_nothing(host: Host, evidence: AttestationEvidence) -> None:
-    statement = host._replace(db=format_digest(NOT_INSPECTED)).says()
+    statement = host._replace(db=format_digest(NOT_INSPECTED)).measurements()
     assert appraise(statement, PINNED, first_baseline()).evidence is evidence

@@ -366,7 +366,7 @@ class Model:
         self.expected_s = self.expected_s if visits else None
         self.move(LinkEvidence.LINKED_ON_SCHEDULE if visits else LinkEvidence.LINKED, now_s)
 
-    def hear(self, rtt_s: float, now_s: float) -> None:
+    def receive(self, rtt_s: float, now_s: float) -> None:
         self.seen_s = now_s
         self.rtt_s = rtt_s if self.rtt_s is None else self.rtt_s + RTT_WEIGHT * (rtt_s - self.rtt_s)
 
@@ -447,7 +447,7 @@ def test_sweep_matches_a_per_node_model(steps: list[tuple[str, int, float, float
             gone = Disconnect("agent_stopped" if action == "stop" else "connection_lost", "")
             take([table.record_disconnect(node, gone, now_s, stopped=action == "stop", return_s=now_s + INTERVAL_S)])
         elif action == "hear" and linked:
-            model.hear(rtt_s, now_s)
+            model.receive(rtt_s, now_s)
             table.record_heartbeat(node, rtt_s, 0, now_s)
         now_s += wait_s
         for each in models:

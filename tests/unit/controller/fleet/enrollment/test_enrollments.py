@@ -73,7 +73,7 @@ class Zone:
         self.write(newcomer.subject, ENROLLMENT, outcome.record)
         return outcome
 
-    def refusal(self, *comes: Any, **more: Any) -> str:
+    def rejection_reason(self, *comes: Any, **more: Any) -> str:
         with pytest.raises((EnrollmentRejected, QueueFull)) as exc_info:
             self.comes(*comes, **more)
         return exc_info.value.reason
@@ -97,21 +97,21 @@ def test_token_admits_one_key_and_a_retry_returns_the_same_certificate(zone: Zon
     again = zone.comes(token)
     assert (again.record, again.token) == (first.record, None)
     assert zone.issued == [("node", "n1")]
-    assert zone.refusal(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
-    assert zone.refusal(token, node="n2") == "JOIN_TOKEN_USED"
+    assert zone.rejection_reason(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
+    assert zone.rejection_reason(token, node="n2") == "JOIN_TOKEN_USED"
 
 
 def test_token_errors_are_specific_but_do_not_reveal_whether_the_id_exists(zone: Zone) -> None:
     token = zone.token(node="n1")
-    assert zone.refusal(token, node="n2") == "ENROLLMENT_NODE_MISMATCH"
-    assert zone.refusal(token._replace(secret_hash=bytes(32))) == "JOIN_TOKEN_UNKNOWN"
-    assert zone.refusal(token._replace(id="t2")) == "JOIN_TOKEN_UNKNOWN"
-    assert zone.refusal(token._replace(domain="region-a")) == "JOIN_TOKEN_WRONG_DOMAIN"
+    assert zone.rejection_reason(token, node="n2") == "ENROLLMENT_NODE_MISMATCH"
+    assert zone.rejection_reason(token._replace(secret_hash=bytes(32))) == "JOIN_TOKEN_UNKNOWN"
+    assert zone.rejection_reason(token._replace(id="t2")) == "JOIN_TOKEN_UNKNOWN"
+    assert zone.rejection_reason(token._replace(domain="region-a")) == "JOIN_TOKEN_WRONG_DOMAIN"
     zone.now_ms += HOUR_MS - 1
     assert zone.comes(token).stage is EnrollmentStage.ISSUED
     late = zone.token("t2")
     zone.now_ms += HOUR_MS
-    assert zone.refusal(late, node="n3") == "JOIN_TOKEN_EXPIRED"
+    assert zone.rejection_reason(late, node="n3") == "JOIN_TOKEN_EXPIRED"
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_unbound_token_admits_only_new_nodes(zone: Zone, aspect: Aspect) -> None
         zone.write("nodes/n1", aspect, facts_pb2.Existence(exists=True))
     else:
         zone.comes(zone.token("t0"))
-    assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
+    assert zone.rejection_reason(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
     assert zone.comes(zone.token("t2", node="n1")).stage is EnrollmentStage.ISSUED
 
 
@@ -143,7 +143,7 @@ def test_unbound_token_cannot_claim_a_node_of_a_subdomain(zone: Zone) -> None:
             lambda p, a=aspect, b=body: p.write("region-a", "nodes/n1", a, b, principal="node:n1")  # type: ignore[misc]
         )
     zone.controller.receive_from(region)
-    assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
+    assert zone.rejection_reason(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"
     assert zone.comes(zone.token("t2"), node="n2").stage is EnrollmentStage.ISSUED
 
 
@@ -155,7 +155,7 @@ def test_pending_enrollment_is_admitted_once_approved(zone: Zone) -> None:
     assert not zone.issued
     zone.decide(EnrollmentStep.APPROVE)
     assert zone.waiting.count_pending(ROOT, zone.now_ms) == 0
-    assert zone.refusal(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
+    assert zone.rejection_reason(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
     outcome = zone.comes(token)
     assert (outcome.stage, outcome.record.decide_principal) == (EnrollmentStage.ISSUED, "user:alice")
     with pytest.raises(WrongState):
@@ -167,7 +167,7 @@ def test_rejection_is_final_even_after_approval(zone: Zone) -> None:
     zone.comes(token)
     zone.decide(EnrollmentStep.APPROVE)
     zone.decide(EnrollmentStep.REJECT)
-    assert zone.refusal(token) == "ENROLLMENT_REJECTED"
+    assert zone.rejection_reason(token) == "ENROLLMENT_REJECTED"
     with pytest.raises(WrongState):
         zone.decide(EnrollmentStep.APPROVE)
 
@@ -179,7 +179,7 @@ def test_pending_enrollment_expires(zone: Zone, approved: bool) -> None:
     if approved:
         zone.decide(EnrollmentStep.APPROVE)
     zone.now_ms += ENROLLMENT_TTL_MS
-    assert zone.refusal(token) == "ENROLLMENT_EXPIRED"
+    assert zone.rejection_reason(token) == "ENROLLMENT_EXPIRED"
     assert zone.waiting.count_pending(ROOT, zone.now_ms) == 0
     with pytest.raises(WrongState):
         zone.decide(EnrollmentStep.APPROVE)
@@ -189,7 +189,7 @@ def test_pending_enrollment_expires(zone: Zone, approved: bool) -> None:
 
 def test_pending_enrollments_are_limited(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
-    assert zone.refusal(token, pending=MAX_PENDING) == "TOO_MANY_ENROLLMENTS"
+    assert zone.rejection_reason(token, pending=MAX_PENDING) == "TOO_MANY_ENROLLMENTS"
     assert zone.comes(token, pending=MAX_PENDING - 1).stage is EnrollmentStage.PENDING
 
 

@@ -304,11 +304,11 @@ def test_pruning_keeps_only_the_latest_held_report(zone: Zone) -> None:
 def test_a_revoked_incarnations_report_is_never_published(zone: Zone) -> None:
     controller = zone.controller
     zone.sync()
-    zone.root.expel(controller.name)
+    zone.root.revoke_controller(controller.name)
     controller.signer = Ed25519Signer.generate()
     zone.root.grant_key(controller.name, controller.signer.public_key)
     controller.receive_from(zone.root)
-    controller.go_on()
+    controller.start_next_incarnation()
     zone.restart()
 
     assert not zone.outbox.list_scheduled()

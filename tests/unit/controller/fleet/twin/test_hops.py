@@ -58,7 +58,7 @@ def cut(since_s: float) -> Seen:
 class ThreeLevels:
     """global ── region-a ── edge-a1, and edge-a2 beside it; cluster-c below edge-a1 has no controller of its own."""
 
-    top: MemoryController
+    root: MemoryController
     region: MemoryController
     zone: MemoryController
 
@@ -116,11 +116,11 @@ def test_route_leads_down_up_or_through_the_common_ancestor(levels: ThreeLevels)
 def test_partition_and_recovery_are_visible_two_hops_away(levels: ThreeLevels) -> None:
     seen = in_sync_between()
     cut_ms = levels.region.now_ms - MINUTE_MS
-    assert freshness(levels.top, seen).unreachable_since_ms("edge-a1") is None
-    assert freshness(levels.top, seen).is_reachable("edge-a1") is True
+    assert freshness(levels.root, seen).unreachable_since_ms("edge-a1") is None
+    assert freshness(levels.root, seen).is_reachable("edge-a1") is True
     record(levels.region, TO_ZONE, DOWN, heard_ms=cut_ms, decided_ms=levels.region.now_ms)
-    levels.top.receive_from(levels.region)
-    view = freshness(levels.top, seen)
+    levels.root.receive_from(levels.region)
+    view = freshness(levels.root, seen)
     assert view.unreachable_since_ms("edge-a1") == cut_ms
     assert view.unreachable_since_ms("cluster-c") == cut_ms
     assert view.unreachable_since_ms("edge-a2") is None
@@ -128,8 +128,8 @@ def test_partition_and_recovery_are_visible_two_hops_away(levels: ThreeLevels) -
     assert view.is_reachable("edge-a1") is False
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, UP, heard_ms=now_ms, decided_ms=now_ms)
-    levels.top.receive_from(levels.region)
-    assert freshness(levels.top, seen).unreachable_since_ms("edge-a1") is None
+    levels.root.receive_from(levels.region)
+    assert freshness(levels.root, seen).unreachable_since_ms("edge-a1") is None
 
 
 def test_incomplete_backlog_does_not_make_a_domain_fresher(levels: ThreeLevels) -> None:
@@ -146,17 +146,17 @@ def test_incomplete_backlog_does_not_make_a_domain_fresher(levels: ThreeLevels) 
 def test_earlier_of_two_partitions_takes_precedence(levels: ThreeLevels) -> None:
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    levels.top.receive_from(levels.region)
-    view = freshness(levels.top, cut(0.0))
-    assert view.unreachable_since_ms("region-a") == levels.top.now_ms
+    levels.root.receive_from(levels.region)
+    view = freshness(levels.root, cut(0.0))
+    assert view.unreachable_since_ms("region-a") == levels.root.now_ms
     assert view.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
 
 
 def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(levels: ThreeLevels) -> None:
-    levels.top.now_ms += 11 * MINUTE_MS
-    view = freshness(levels.top, cut(60.0))
-    assert view.unreachable_since_ms("region-a") == levels.top.now_ms - MINUTE_MS
-    assert view.unreachable_since_ms("edge-a1") == levels.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
+    levels.root.now_ms += 11 * MINUTE_MS
+    view = freshness(levels.root, cut(60.0))
+    assert view.unreachable_since_ms("region-a") == levels.root.now_ms - MINUTE_MS
+    assert view.unreachable_since_ms("edge-a1") == levels.root.now_ms - MINUTE_MS - TOLD_AFTER_MS
 
 
 def test_upstream_partition_is_visible_downstream(levels: ThreeLevels) -> None:
@@ -179,13 +179,13 @@ def test_a_standby_knows_what_its_leader_recorded(levels: ThreeLevels) -> None:
 
 @pytest.mark.parametrize("ahead_ms", [-24 * 60 * MINUTE_MS, 24 * 60 * MINUTE_MS])
 def test_clock_skew_never_makes_data_fresher_than_its_arrival(levels: ThreeLevels, ahead_ms: int) -> None:
-    arrived_ms = levels.top.now_ms + 5 * MINUTE_MS
-    levels.top.now_ms = arrived_ms
+    arrived_ms = levels.root.now_ms + 5 * MINUTE_MS
+    levels.root.now_ms = arrived_ms
     levels.region.now_ms += ahead_ms
     decided_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, DOWN, heard_ms=decided_ms - MINUTE_MS, decided_ms=decided_ms)
-    levels.top.receive_from(levels.region)
-    since_ms = get_recorded_down_since_ms(levels.top.state, TO_ZONE)
+    levels.root.receive_from(levels.region)
+    since_ms = get_recorded_down_since_ms(levels.root.state, TO_ZONE)
     assert since_ms is not None
     assert since_ms <= arrived_ms
     if ahead_ms > 0:
@@ -212,44 +212,44 @@ def test_freshness_is_never_in_the_future_after_a_clock_jump(levels: ThreeLevels
 
 
 def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(levels: ThreeLevels) -> None:
-    now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
-    view = freshness(levels.top, in_sync_between(until_s=1.0))
+    now_ms = levels.root.now_ms = levels.root.now_ms + 11 * MINUTE_MS
+    view = freshness(levels.root, in_sync_between(until_s=1.0))
     assert view.as_of_ms("region-a") == now_ms - 1000
     # The loss of a remote link is reported by one of its ends a few seconds later.
     assert view.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
 
 
 def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(levels: ThreeLevels) -> None:
-    event_ms = levels.top.now_ms - IDLE_MS
-    now_ms = levels.top.now_ms = event_ms + 11 * MINUTE_MS
-    assert freshness(levels.top, Seen()).as_of_ms("region-a") == event_ms
-    assert freshness(levels.top, None).as_of_ms("region-a") == event_ms
+    event_ms = levels.root.now_ms - IDLE_MS
+    now_ms = levels.root.now_ms = event_ms + 11 * MINUTE_MS
+    assert freshness(levels.root, Seen()).as_of_ms("region-a") == event_ms
+    assert freshness(levels.root, None).as_of_ms("region-a") == event_ms
     record(levels.region, TO_ZONE, DOWN, heard_ms=event_ms, decided_ms=levels.region.now_ms)
-    levels.top.receive_from(levels.region)
-    assert freshness(levels.top, in_sync_between()).as_of_ms("edge-a1") == event_ms
-    assert freshness(levels.top, in_sync_between()).as_of_ms("region-a") == now_ms
+    levels.root.receive_from(levels.region)
+    assert freshness(levels.root, in_sync_between()).as_of_ms("edge-a1") == event_ms
+    assert freshness(levels.root, in_sync_between()).as_of_ms("region-a") == now_ms
 
 
 def test_freshness_does_not_jump_when_a_link_reconnects(levels: ThreeLevels) -> None:
-    levels.top.now_ms += 11 * MINUTE_MS
+    levels.root.now_ms += 11 * MINUTE_MS
     for now in (Seen([InSyncPeriod(-3600, -5)]), Seen([InSyncPeriod(-3600, -5)], stands=False)):
-        view = freshness(levels.top, now)
-        assert view.as_of_ms("region-a") == levels.top.now_ms - 5_000
-        assert view.as_of_ms("edge-a1") == levels.top.now_ms - 5_000 - TOLD_AFTER_MS
+        view = freshness(levels.root, now)
+        assert view.as_of_ms("region-a") == levels.root.now_ms - 5_000
+        assert view.as_of_ms("edge-a1") == levels.root.now_ms - 5_000 - TOLD_AFTER_MS
     assert view.unreachable_since_ms("region-a") == view.as_of_ms("region-a")
 
 
 def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(levels: ThreeLevels) -> None:
-    now_ms = levels.top.now_ms = levels.top.now_ms + 11 * MINUTE_MS
+    now_ms = levels.root.now_ms = levels.root.now_ms + 11 * MINUTE_MS
     back = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-5, 0)])
-    view = freshness(levels.top, back)
+    view = freshness(levels.root, back)
     assert view.unreachable_since_ms("region-a") is None
     assert view.as_of_ms("region-a") == now_ms
     assert view.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     assert view.as_of_ms("edge-a1") == view.unreachable_since_ms("edge-a1")
     assert view.is_reachable("edge-a1") is False
     settled = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-TOLD_AFTER_MS / 1000, 0)])
-    assert freshness(levels.top, settled).unreachable_since_ms("edge-a1") is None
+    assert freshness(levels.root, settled).unreachable_since_ms("edge-a1") is None
 
 
 def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(levels: ThreeLevels) -> None:
@@ -257,16 +257,16 @@ def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(levels: 
     below = child_controller(levels.zone, "cluster-control", "cluster")
     record_first_sync(levels.zone, Hop(levels.zone.name, below.name, "cluster"))
     levels.region.receive_from(levels.zone)
-    levels.top.receive_from(levels.region)
-    levels.top.receive_from(levels.zone)
+    levels.root.receive_from(levels.region)
+    levels.root.receive_from(levels.zone)
     now_ms = levels.region.now_ms
     record(levels.region, TO_ZONE, UP, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
-    levels.top.receive_from(levels.region)
-    view = freshness(levels.top, in_sync_between())
+    levels.root.receive_from(levels.region)
+    view = freshness(levels.root, in_sync_between())
     assert view.unreachable_since_ms("edge-a1") is None
     assert view.unreachable_since_ms("cluster") == now_ms - MINUTE_MS - TOLD_AFTER_MS
-    levels.top.now_ms += TOLD_AFTER_MS
-    assert freshness(levels.top, in_sync_between()).unreachable_since_ms("cluster") is None
+    levels.root.now_ms += TOLD_AFTER_MS
+    assert freshness(levels.root, in_sync_between()).unreachable_since_ms("cluster") is None
 
 
 def test_replica_disconnected_from_its_log_reports_no_domain_as_current(levels: ThreeLevels) -> None:

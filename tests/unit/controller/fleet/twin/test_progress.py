@@ -28,7 +28,7 @@ def test_a_run_that_a_revocation_cuts_is_dated_by_its_last_valid_event() -> None
     zone.now_ms = region.now_ms
     zone.receive(region.name, merged_run)
 
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     zone.receive_from(root)
 
     last_write_ms = find_last_write_ms(zone.replayed(), region.name, zone.now_ms)

@@ -104,7 +104,7 @@ async def test_an_old_endorsement_does_not_revive_a_revoked_key(
     granted = endorse(root, zone.signer)
     zone.change_key(root)
     root.receive_from(zone)
-    root.expel(CONTROLLER, {} if is_voided else None)
+    root.revoke_controller(CONTROLLER, {} if is_voided else None)
     proof = [*proof_in(zone.state, zone.signer), granted]
     assert await rejection(root, zone.signer, proof) is BundleErrorReason.KEY_REVOKED
 

@@ -45,7 +45,7 @@ class Gap:
 
     directory: Path
     federation: UnlinkedFederation
-    top: Controller
+    root: Controller
     zone: Controller
     roots: list[Ed25519Signer]
     chain: Chain
@@ -65,12 +65,12 @@ class Gap:
         """A bundle for the zone, by a clock that runs so far ahead; with another chain, its exporter is in hostile
         hands.
         """
-        replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
+        replica, now_ms = self.root.replica, int(time.time() * 1000) + ahead_ms
         peer = get_bundle_peer(replica.config, replica.state, ZONE_CONTROL)
         order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})
         blobs = BlobStore(self.directory / "values")
         payloads = payloads_in(self.directory / "payloads")
-        export = open_exporter(replica, blobs, payloads, self.top.signer, order, self.directory)
+        export = open_exporter(replica, blobs, payloads, self.root.signer, order, self.directory)
         async with export as exporter:
             [volume] = await exporter.run()
             data = await asyncio.to_thread(volume.read_bytes)
@@ -78,7 +78,7 @@ class Gap:
             manifest = manifest_of(data)
             del manifest.root_chain[:]
             manifest.root_chain.extend(chain)
-            data = with_manifest(data, manifest, self.top.signer)
+            data = with_manifest(data, manifest, self.root.signer)
         path = self.directory / "carried.svxb"
         await asyncio.to_thread(path.write_bytes, data)
         return path
@@ -92,7 +92,7 @@ class Gap:
         importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms, dry_run)
         return (await importer.run(path)).outcome
 
-    async def refused(self, chain: Chain | None = None) -> str:
+    async def rejection_reason(self, chain: Chain | None = None) -> str:
         """Returns a bundle's rejection reason, and checks that nothing was imported."""
         before = self.zone.state.next_offset
         with pytest.raises(ServiceError) as error:
@@ -133,7 +133,7 @@ async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> No
     ahead = await gap.carried(ahead_ms=365 * DAY_MS)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_APPLIED
     again = await asyncio.to_thread(ahead.read_bytes)
-    await gap.top.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
+    await gap.root.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
     assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
     await asyncio.to_thread(ahead.write_bytes, again)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
@@ -156,7 +156,7 @@ async def test_exporter_with_an_outdated_chain_is_trusted(gap: Gap) -> None:
 
 async def test_newer_root_without_its_chain_is_rejected_with_a_remedy(gap: Gap) -> None:
     await gap.start_zone(gap.roots[1])
-    assert await gap.refused() == "BUNDLE_ROOT_CHAIN_NEEDED"
+    assert await gap.rejection_reason() == "BUNDLE_ROOT_CHAIN_NEEDED"
 
 
 async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
@@ -164,7 +164,7 @@ async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
     await gap.imported(await gap.carried())
     thief = Ed25519Signer.generate()
     fork = [sign_succession([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
-    assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
+    assert await gap.rejection_reason(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
 
 
 async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
@@ -175,4 +175,4 @@ async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
     of_another_genesis = [sign_succession([], bytes(32), gap.roots[0], gap.roots[1])]
     of_nobody = [sign_succession([], named, thief, Ed25519Signer.generate())]
     for chain in (by_the_old_root, of_another_genesis, of_nobody):
-        assert await gap.refused(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"
+        assert await gap.rejection_reason(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"

@@ -123,7 +123,7 @@ async def test_event_whose_chunk_cannot_be_stored_is_acknowledged_once_space_is_
     await write_inventory(zone, "n3", b"free")
     await until(lambda: root.replica.state.received(stream) == 3, "the events above")
     await zone.create_policy("zone", "later")
-    await until(lambda: root.knows("zone", "later"), "what comes later")
+    await until(lambda: root.has_policy("zone", "later"), "what comes later")
     assert acknowledged_sequence(zone, stream) == 1
     assert zone.links.parent is not None
     assert not zone.links.parent.session.is_in_sync
@@ -145,7 +145,7 @@ async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     stream = await write_inventory(zone, "n1", b"one")
     await until(get_path(root, sha256_digest(b"one")).exists, "the chunk")
     await zone.create_policy("zone", "later")
-    await until(lambda: root.knows("zone", "later"), "what comes later")
+    await until(lambda: root.has_policy("zone", "later"), "what comes later")
     await blob_store(root).put(sha256_digest(b"two"), b"two")  # It waits for the earlier write.
     assert not acknowledged_sequence(zone, stream)
     await other.copy_all()
@@ -216,7 +216,7 @@ async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(
     await until(lambda: acknowledged_sequence(zone, stream) == 1, "the first acknowledgement")
     await write_inventory(zone, "n2", b"second")
     await zone.create_policy("zone", "later")
-    await until(lambda: root.knows("zone", "later"), "what comes later")
+    await until(lambda: root.has_policy("zone", "later"), "what comes later")
     assert acknowledged_sequence(zone, stream) == 1
     assert await blob_store(root).missing([sha256_digest(b"second")])
     await write_domain_description(root, domain_pb2.DomainSpec())
