@@ -57,8 +57,8 @@ class ReplicaClient:
         request = policy_pb2.GetPolicyRequest(name=POLICY)
         call = self.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
         version = (await call).policy.spec.version
-        told = dict(await call.initial_metadata())
-        return str(version), str(told.get("souverix-as-of", ""))
+        response_metadata = dict(await call.initial_metadata())
+        return str(version), str(response_metadata.get("souverix-as-of", ""))
 
     async def health(self, service: str = "") -> int:
         """Returns a service's health status."""

@@ -149,10 +149,12 @@ def test_forwarded_write_has_a_single_trace(harness: TelemetryHarness) -> None:
 
 
 def test_sync_session_traces_its_phases_and_received_data(harness: TelemetryHarness) -> None:
-    def told_names() -> set[str]:
+    def reported_names() -> set[str]:
         return {span.name for span in harness.receiver.spans()}
 
-    wait_until(lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= told_names(), "spans of a sync session")
+    wait_until(
+        lambda: {"sync.handshake", "sync.comparing", "sync.ingest"} <= reported_names(), "spans of a sync session"
+    )
 
 
 def test_log_lines_include_the_trace_id(harness: TelemetryHarness) -> None:

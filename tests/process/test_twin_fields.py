@@ -129,10 +129,10 @@ def declared_in(descriptor: Any) -> Iterator[str]:
 
 def filled_in(message: Any) -> Iterator[str]:
     """Yields those of them that are set."""
-    for field, value in message.ListFields():
-        yield f"{message.DESCRIPTOR.name}.{field.name}"
-        is_map = field.message_type and field.message_type.GetOptions().map_entry
-        for part in value.values() if is_map else value if field.is_repeated else [value]:
+    for descriptor, value in message.ListFields():
+        yield f"{message.DESCRIPTOR.name}.{descriptor.name}"
+        is_map = descriptor.message_type and descriptor.message_type.GetOptions().map_entry
+        for part in value.values() if is_map else value if descriptor.is_repeated else [value]:
             if type(part).__module__.startswith("souverix."):
                 yield from filled_in(part)
 

@@ -178,10 +178,10 @@ class End(SessionEnd):
             self.owner.submit(lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset))
         elif found is not None:
             self.owner.tell(f"has {peer} drop its version of a stream")
-            said = sync_pb2.Truncate()
+            truncate_frame = sync_pb2.Truncate()
             for stream, last in found.peer_truncations.items():
-                said.streams.add(stream=stream_to_message(stream), sequence=last)
-            ends = continue_fork_search(plan_parent_truncations(self._peer.state, said), self._peer.read)
+                truncate_frame.streams.add(stream=stream_to_message(stream), sequence=last)
+            ends = continue_fork_search(plan_parent_truncations(self._peer.state, truncate_frame), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
         is_over = self.closed is not None or self._began_with is not self.owner.state
         return is_over or found is not None

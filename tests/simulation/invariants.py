@@ -184,7 +184,8 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I21" if stream.domain in SHARED_IDS else "I15",
-                    f"{controller.name} holds back {stream} at {stream_state.applied} of {due}: {stream_state.waiting_reason}",
+                    f"{controller.name} holds back {stream} at {stream_state.applied} of {due}: "
+                    f"{stream_state.waiting_reason}",
                 )
     for child in _list_syncing_children(fleet):
         assert child.parent is not None

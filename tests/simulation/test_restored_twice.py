@@ -59,7 +59,7 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     return fleet
 
 
-def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
+def reported_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     """Returns the events that the root knows as dropped."""
     assert fleet.root.leader is not None
     [record] = [
@@ -71,7 +71,7 @@ def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
 def test_loss_is_reported() -> None:
     fleet = restore_twice()
     assert fleet.history.figures.dropped
-    assert ("nodes/n0", "actual_state") in told_at_root(fleet)
+    assert ("nodes/n0", "actual_state") in reported_at_root(fleet)
 
 
 def test_unreported_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,4 +83,4 @@ def test_unreported_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_record_is_corrected_when_the_writer_appends_its_events_again() -> None:
     fleet = restore_twice(holds_its_write=True)
     assert not fleet.history.figures.dropped
-    assert told_at_root(fleet) == []
+    assert reported_at_root(fleet) == []

@@ -61,14 +61,14 @@ class LinkedZone:
 
     def wait_until_linked(self, began_s: float) -> bool:
         """Waits until all nodes know that they are live. Returns False if they fall behind the pace."""
-        said_s = began_s
+        printed_s = began_s
         while not self.swarm.wait(lambda now: now.live == self.swarm.size, 1.0):
             now_s, counters = time.monotonic(), self.swarm.counters()
             expected_share = (now_s - began_s - GRACE_S) / (self.connect_timeout_s - GRACE_S)
             if counters.live / self.swarm.size < expected_share:
                 return False
-            if now_s - said_s > SAY_S:
-                said_s = now_s
+            if now_s - printed_s > SAY_S:
+                printed_s = now_s
                 print_progress(f"  after {now_s - began_s:.0f} s: {counters}")
         return True
 

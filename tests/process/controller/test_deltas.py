@@ -19,7 +19,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, serve_sibling_domains
 
 
-class Top:
+class RootHarness:
     """The root's controller, as machines of its domains see it."""
 
     def __init__(self, controller: Controller) -> None:
@@ -58,39 +58,39 @@ def _node_of(domain: str) -> Caller:
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Top]:
-    async with serve_sibling_domains(tmp_path) as place:
-        yield Top(place)
+async def root(tmp_path: Path) -> AsyncIterator[RootHarness]:
+    async with serve_sibling_domains(tmp_path) as controller:
+        yield RootHarness(controller)
 
 
-async def test_delta_requires_access_to_both_releases(top: Top) -> None:
-    shared, secret = await top.publish(1, "global"), await top.publish(2, THEIRS)
-    await top.declare(2, secret, OURS, "c", ALICE)  # To name it gives no right.
-    deltas = [await top.find(THEIRS, shared, secret), await top.find(THEIRS, secret, shared)]
+async def test_delta_requires_access_to_both_releases(root: RootHarness) -> None:
+    shared, secret = await root.publish(1, "global"), await root.publish(2, THEIRS)
+    await root.declare(2, secret, OURS, "c", ALICE)  # To name it gives no right.
+    deltas = [await root.find(THEIRS, shared, secret), await root.find(THEIRS, secret, shared)]
 
-    assert not (await top.find(OURS, shared, secret)).digest
+    assert not (await root.find(OURS, shared, secret)).digest
     with pytest.raises(PayloadNotFound):
-        await top.find(OURS, secret, shared)
+        await root.find(OURS, secret, shared)
     for delta in deltas:
-        await top.download(THEIRS, delta.digest)
+        await root.download(THEIRS, delta.digest)
         with pytest.raises(PayloadNotFound):
-            await top.download(OURS, delta.digest)
+            await root.download(OURS, delta.digest)
 
 
-async def test_the_base_is_a_release_of_the_same_component(top: Top) -> None:
-    old, new = await top.publish(1, "global"), await top.publish(2, "global")
-    other = await top.publish(3, "global", component="d")
-    assert (await top.find(OURS, new, "sha256:../x", other, new, old)).base_digest == old
-    assert not (await top.find(OURS, other, old, new)).digest
+async def test_the_base_is_a_release_of_the_same_component(root: RootHarness) -> None:
+    old, new = await root.publish(1, "global"), await root.publish(2, "global")
+    other = await root.publish(3, "global", component="d")
+    assert (await root.find(OURS, new, "sha256:../x", other, new, old)).base_digest == old
+    assert not (await root.find(OURS, other, old, new)).digest
 
 
 async def test_exhausting_one_subtrees_budget_does_not_affect_another(
-    top: Top, monkeypatch: pytest.MonkeyPatch
+    root: RootHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(payloads, "DELTA_BURST", 1)
     monkeypatch.setattr(payloads, "DELTA_INTERVAL_S", 1e9)
-    old, new = await top.publish(1, "global"), await top.publish(2, "global")
-    assert (await top.find(THEIRS, new, old)).digest
-    assert not (await top.find(THEIRS, old, new)).digest
-    assert (await top.find(OURS, old, new)).digest
-    assert (await top.find(THEIRS, old, new)).digest
+    old, new = await root.publish(1, "global"), await root.publish(2, "global")
+    assert (await root.find(THEIRS, new, old)).digest
+    assert not (await root.find(THEIRS, old, new)).digest
+    assert (await root.find(OURS, old, new)).digest
+    assert (await root.find(THEIRS, old, new)).digest

@@ -144,7 +144,7 @@ def wait_for_writes(load: PolicyLoad) -> None:
     wait_until(lambda: len(load.acknowledged) >= before + SOME, f"{SOME} writes more")
 
 
-def check_refusals(load: PolicyLoad) -> None:
+def check_client_errors(load: PolicyLoad) -> None:
     """Checks that each client error gives its reason, a remedy and a retry time."""
     for error in load.refusals:
         assert error_reason(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
@@ -184,7 +184,7 @@ def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
         wait_for_writes(load)
         yield load
         wait_for_writes(load)
-    check_refusals(load)
+    check_client_errors(load)
     check_writes(load, cluster, federation)
 
 

@@ -44,7 +44,7 @@ def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     fleet = DisasterFleet(World(seed, verbose=verbose))
     gc.disable()
     try:
-        _Story(fleet).run()
+        _Scenario(fleet).run()
     finally:
         gc.enable()
     fleet.history.count_pairs()
@@ -52,7 +52,7 @@ def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     return fleet.history.figures
 
 
-class _Story:
+class _Scenario:
     def __init__(self, fleet: DisasterFleet) -> None:
         self._fleet = fleet
         self._world = fleet.world

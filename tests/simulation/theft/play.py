@@ -68,14 +68,14 @@ def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
     fleet = Fleet(world, parents)
     gc.disable()
     try:
-        _Story(fleet, fleet.controllers[victim]).run()
+        _Scenario(fleet, fleet.controllers[victim]).run()
     finally:
         gc.enable()
     fleet.history.figures.events = world.events
     return fleet.history.figures
 
 
-class _Story:
+class _Scenario:
     def __init__(self, fleet: Fleet, victim: Controller) -> None:
         self._fleet, self._world, self._victim = fleet, fleet.world, victim
         self._record = fleet.history.theft

@@ -94,8 +94,8 @@ def test_many_domains_are_paginated_with_the_last_page_flagged() -> None:
     root.submit(decide)
     pages = LogComparison(root.state.streams.copy).digests()
     assert [(len(page.digests), page.last) for page in pages] == [(POSITIONS_PER_FRAME, False), (5, True)]
-    told = LogComparison(root.state.streams.copy).positions()
-    assert [(len(page.positions), page.last) for page in told] == [(POSITIONS_PER_FRAME, False), (5, True)]
+    position_pages = LogComparison(root.state.streams.copy).positions()
+    assert [(len(page.positions), page.last) for page in position_pages] == [(POSITIONS_PER_FRAME, False), (5, True)]
 
 
 def test_empty_controller_still_sends_its_comparison() -> None:

@@ -24,7 +24,7 @@ from souverix.transport.flow import Flow, new_reassembler
 from souverix.transport.path import PathEstimate
 
 
-class Told(AgentStream):
+class RecordingStream(AgentStream):
     """A fake node stream that records its notifications."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ def stream_closed_response(index: int) -> Response:
 def test_heartbeats_are_batched_in_columns_after_node_handshakes() -> None:
     session = new_session()
     for ping_ms in (7, 8):
-        index = session.open(Told(), hello())
+        index = session.open(RecordingStream(), hello())
         session.send(index, heartbeat(ping_ms, rtt_s=0.02 * index, backlog=index))
     session.send(0, heartbeat(9))
     handshakes, beats = outgoing_messages(session)
@@ -81,21 +81,21 @@ def test_heartbeats_are_batched_in_columns_after_node_handshakes() -> None:
 
 def test_empty_columns_are_omitted() -> None:
     session = new_session()
-    session.send(session.open(Told(), hello()), heartbeat(1))
+    session.send(session.open(RecordingStream(), hello()), heartbeat(1))
     batch = outgoing_messages(session)[1].heartbeats
     assert (len(batch.rtts_us), len(batch.backlogs)) == (0, 0)
 
 
 def test_each_node_is_answered_with_its_own_ping() -> None:
     session = new_session()
-    passages = [Told(), Told()]
-    for ping_ms, passage in enumerate(passages, 70):
-        session.send(session.open(passage, hello()), heartbeat(ping_ms))
+    agent_streams = [RecordingStream(), RecordingStream()]
+    for ping_ms, agent_stream in enumerate(agent_streams, 70):
+        session.send(session.open(agent_stream, hello()), heartbeat(ping_ms))
     outgoing_messages(session)
     ack = Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=1))
     session.receive(ack, 1.0)
     session.receive(ack, 1.0)
-    assert [passage.heard for passage in passages] == [[70], [71]]
+    assert [agent_stream.heard for agent_stream in agent_streams] == [[70], [71]]
 
 
 def test_idle_relay_sends_empty_batches_well_within_the_idle_timeout() -> None:
@@ -115,24 +115,24 @@ def test_unresponsive_controller_is_detected_after_one_lease() -> None:
 
 def test_index_is_reused_after_both_sides_close_it() -> None:
     session = new_session()
-    first = session.open(Told(), hello("a"))
+    first = session.open(RecordingStream(), hello("a"))
     session.close(first)
     session.close(first)
     session.send(first, hello("late"))
     assert [f.WhichOneof("kind") for f in outgoing_messages(session)[0].requests.requests] == ["request", "closed"]
-    second = session.open(Told(), hello("b"))
+    second = session.open(RecordingStream(), hello("b"))
     assert second != first
     session.receive(stream_closed_response(first), 0.0)
-    assert session.open(Told(), hello("c")) == first
+    assert session.open(RecordingStream(), hello("c")) == first
 
 
 def test_close_from_the_controller_is_forwarded_and_confirmed() -> None:
     session = new_session()
-    passage = Told()
-    index = session.open(passage, hello())
+    agent_stream = RecordingStream()
+    index = session.open(agent_stream, hello())
     session.send(index, heartbeat(1))
     session.receive(stream_closed_response(index), 0.0)
-    assert passage.heard == ["ended"]
+    assert agent_stream.heard == ["ended"]
     (message,) = outgoing_messages(session)
     assert message.requests.requests[-1].HasField("closed")
     assert len(session) == 0
@@ -140,7 +140,7 @@ def test_close_from_the_controller_is_forwarded_and_confirmed() -> None:
 
 def test_frames_are_split_into_batches() -> None:
     session = new_session()
-    index = session.open(Told(), hello())
+    index = session.open(RecordingStream(), hello())
     for _ in range(MAX_SESSION_FRAMES):
         session.send(index, nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report()))
     assert not session.has_capacity
@@ -158,21 +158,21 @@ def test_frames_are_split_into_batches() -> None:
 
 def test_controllers_node_limit_is_enforced() -> None:
     session = new_session(max_nodes=1)
-    session.open(Told(), hello())
+    session.open(RecordingStream(), hello())
     with pytest.raises(RelaySessionFull, match="limit of 1 nodes"):
-        session.open(Told(), hello())
+        session.open(RecordingStream(), hello())
 
 
 def test_unanswered_batches_are_discarded() -> None:
     session = new_session()
-    passage = Told()
-    index = session.open(passage, hello())
+    agent_stream = RecordingStream()
+    index = session.open(agent_stream, hello())
     for ping_ms in range(MAX_UNANSWERED_BATCHES + 1):
         session.send(index, heartbeat(ping_ms))
         outgoing_messages(session)
     for number in (1, 2):
         session.receive(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=number)), 0.0)
-    assert passage.heard == [1]
+    assert agent_stream.heard == [1]
 
 
 @pytest.mark.parametrize(
@@ -185,11 +185,11 @@ def test_controller_protocol_violation_closes_the_session(response: Response) ->
 
 def test_closing_a_session_closes_its_node_streams() -> None:
     session = new_session()
-    passages = [Told(), Told()]
-    for passage in passages:
-        session.open(passage, hello())
+    agent_streams = [RecordingStream(), RecordingStream()]
+    for agent_stream in agent_streams:
+        session.open(agent_stream, hello())
     session.end()
-    assert [passage.heard for passage in passages] == [["ended"], ["ended"]]
+    assert [agent_stream.heard for agent_stream in agent_streams] == [["ended"], ["ended"]]
 
 
 # On a thin line.
@@ -212,7 +212,7 @@ def open_answered_stream(session: RelaySession, stream: AgentStream) -> int:
 
 def test_heartbeats_overtake_a_large_frame() -> None:
     session = paced_session()
-    idle, busy = (open_answered_stream(session, Told()) for _ in range(2))
+    idle, busy = (open_answered_stream(session, RecordingStream()) for _ in range(2))
     session.send(busy, nodelink_pb2.ConnectRequest(chunk={"data": bytes(200_000)}))
     for index in (idle, busy):
         session.send(index, heartbeat(1))
@@ -222,7 +222,7 @@ def test_heartbeats_overtake_a_large_frame() -> None:
 
 
 def test_agents_get_keepalives_while_responses_are_delayed() -> None:
-    session, agent = paced_session(), Told()
+    session, agent = paced_session(), RecordingStream()
     session.send(open_answered_stream(session, agent), heartbeat(8))
     outgoing_messages(session)
     session.receive(Response(receipt=1), 0.1)
@@ -248,27 +248,27 @@ async def frames_of(passage: AgentStream) -> list[nodelink_pb2.ConnectResponse]:
 
 
 async def test_a_ping_is_answered_without_a_fence() -> None:
-    passage = AgentStream()
+    agent_stream = AgentStream()
     fence = nodelink_pb2.Fence(placement_epoch=3, controller="c", fencing_token=9)
-    passage.deliver(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
-    passage.deliver_heartbeat_ack(77)
-    passage.close()
-    welcome, answer, goodbye = await frames_of(passage)
+    agent_stream.deliver(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
+    agent_stream.deliver_heartbeat_ack(77)
+    agent_stream.close()
+    welcome, answer, goodbye = await frames_of(agent_stream)
     assert welcome.fence == fence
     assert answer == nodelink_pb2.ConnectResponse(heartbeat_ack={"ping_ms": 77})
     assert "lost its connection to the controller" in goodbye.goodbye.message
 
 
 async def test_disconnected_agent_receives_no_further_frames() -> None:
-    passage = AgentStream()
-    passage.deliver(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
-    passage.close()
-    assert [frame.goodbye.message for frame in await frames_of(passage)] == ["why"]
+    agent_stream = AgentStream()
+    agent_stream.deliver(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
+    agent_stream.close()
+    assert [frame.goodbye.message for frame in await frames_of(agent_stream)] == ["why"]
 
 
 async def test_slow_reading_agent_is_disconnected() -> None:
-    passage = AgentStream()
+    agent_stream = AgentStream()
     for ping_ms in range(MAX_WAITING_FRAMES + 1):
-        passage.deliver_heartbeat_ack(ping_ms)
-    assert passage.is_closed
-    assert await frames_of(passage) == []
+        agent_stream.deliver_heartbeat_ack(ping_ms)
+    assert agent_stream.is_closed
+    assert await frames_of(agent_stream) == []

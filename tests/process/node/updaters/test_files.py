@@ -43,16 +43,16 @@ def new(tmp_path: Path) -> Target:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
+def workdir(tmp_path: Path) -> Path:
     path = tmp_path / "a place with spaces"
     path.mkdir()
     return path
 
 
 @pytest.fixture
-def updater(place: Path, old: Target) -> Updater:
+def updater(workdir: Path, old: Target) -> Updater:
     """The updater of a component that runs the old version."""
-    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place), "RESTART": RESTART})
+    updater = Updater(UPDATERS / "files", workdir, {"DIRECTORY": str(workdir), "RESTART": RESTART})
     updater.do("stage", "apply", "commit", target=old)
     return updater
 
@@ -65,45 +65,45 @@ def releases(place: Path) -> list[str]:
     return sorted(path.parent.name for path in place.glob("releases/**/program"))
 
 
-def test_a_new_component_has_no_version(place: Path) -> None:
-    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
+def test_a_new_component_has_no_version(workdir: Path) -> None:
+    updater = Updater(UPDATERS / "files", workdir, {"DIRECTORY": str(workdir)})
     assert updater.inspect() == {"health": "ok"}
 
 
-def test_update_installs_the_new_release(updater: Updater, place: Path, new: Target) -> None:
+def test_update_installs_the_new_release(updater: Updater, workdir: Path, new: Target) -> None:
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1.0"
     updater.do("apply", target=new)
     assert updater.inspect() == {
         "version": "2.0",
         "digest": new.digest,
-        "config_file": str(place / "config.json"),
+        "config_file": str(workdir / "config.json"),
         "health": "ok",
     }
-    assert read_running_marker(place) == '2.0{"level": 2}'
+    assert read_running_marker(workdir) == '2.0{"level": 2}'
     updater.do("commit", target=new)
-    assert releases(place) == ["1.0", "2.0"]
+    assert releases(workdir) == ["1.0", "2.0"]
 
 
-def test_rollback_restores_the_previous_release(updater: Updater, place: Path, old: Target, new: Target) -> None:
+def test_rollback_restores_the_previous_release(updater: Updater, workdir: Path, old: Target, new: Target) -> None:
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == "1.0"
-    assert read_running_marker(place) == '1.0{"level": 1}'
+    assert read_running_marker(workdir) == '1.0{"level": 1}'
 
 
-def test_a_bad_first_configuration_is_removed(updater: Updater, place: Path, new: Target) -> None:
+def test_a_bad_first_configuration_is_removed(updater: Updater, workdir: Path, new: Target) -> None:
     updater.environment["RESTART"] = "ls > running"
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=Target("1.0"))
-    assert "config.json" in read_running_marker(place)
+    assert "config.json" in read_running_marker(workdir)
     assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1") == (0, "")
-    assert "config.json" not in read_running_marker(place)
+    assert "config.json" not in read_running_marker(workdir)
     assert "config_file" not in updater.inspect()
 
 
 def test_previous_release_survives_failed_updates_and_repairs(
-    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+    updater: Updater, workdir: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     updater.do("stage", "apply", "commit", target=new)
     for bad in ("2.1", "1.0"):
@@ -113,8 +113,8 @@ def test_previous_release_survives_failed_updates_and_repairs(
     assert updater.call("stage", Target("1.0"), SOUVERIX_DIGEST=new.digest)[0] == NOT_NOW
     updater.do("stage", "apply", "commit", target=Target("1.0"))
     assert updater.measure().digest == old.digest
-    assert releases(place) == ["1.0", "2.0"]
-    place.joinpath(".previous/data").write_text("changed")
+    assert releases(workdir) == ["1.0", "2.0"]
+    workdir.joinpath(".previous/data").write_text("changed")
     assert updater.call("stage", Target("2.0"))[0] == REFUSED
     updater.do("stage", "apply", "commit", target=new)
     assert updater.measure().digest == new.digest
@@ -122,43 +122,43 @@ def test_previous_release_survives_failed_updates_and_repairs(
 
 @pytest.mark.parametrize("verbs", [("stage", "apply", "commit"), ("stage", "apply")])
 @pytest.mark.parametrize("link", ["releases/1.0", "{place}/releases/1.0/"])
-def test_preinstalled_release_is_retained(place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str) -> None:
-    program = place / "releases/1.0/program"
+def test_preinstalled_release_is_retained(workdir: Path, tmp_path: Path, verbs: tuple[str, ...], link: str) -> None:
+    program = workdir / "releases/1.0/program"
     program.parent.mkdir(parents=True)
     program.write_text("by hand")
-    place.joinpath("current").symlink_to(link.format(place=place))
-    updater = Updater(UPDATERS / "files", place, {"DIRECTORY": str(place)})
+    workdir.joinpath("current").symlink_to(link.format(place=workdir))
+    updater = Updater(UPDATERS / "files", workdir, {"DIRECTORY": str(workdir)})
     for version in ("2.0", "2.1", "2.2"):
         updater.do(*verbs, target=Target(version, archive(tmp_path, version)))
     updater.do("stage", "apply", target=Target("1.0", archive(tmp_path, "1.0")))
     updater.do("rollback", "commit", target=Target("2.2"))
-    assert releases(place) == ["1.0", "2.1", "2.2"]
+    assert releases(workdir) == ["1.0", "2.1", "2.2"]
     program.write_text("changed")
     assert updater.call("stage", Target("1.0"))[0] == REFUSED
     program.write_text("by hand")
     updater.do(*verbs, target=Target("1.0"))
-    assert place.joinpath("current/program").read_text() == "by hand"
+    assert workdir.joinpath("current/program").read_text() == "by hand"
 
 
-def test_configuration_only_update(updater: Updater, place: Path, new: Target) -> None:
-    place.joinpath("config.json").chmod(0o640)
+def test_configuration_only_update(updater: Updater, workdir: Path, new: Target) -> None:
+    workdir.joinpath("config.json").chmod(0o640)
     updater.do("stage", "apply", "commit", target=Target(config=new.config))
-    assert read_running_marker(place) == '1.0{"level": 2}'
-    assert place.joinpath("config.json").stat().st_mode & 0o777 == 0o640
+    assert read_running_marker(workdir) == '1.0{"level": 2}'
+    assert workdir.joinpath("config.json").stat().st_mode & 0o777 == 0o640
 
 
 def test_failed_version_is_unpacked_again(
-    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+    updater: Updater, workdir: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=old)
     corrected = archive(tmp_path / "corrected", "2.0", size=20)
     updater.do("stage", "apply", target=Target("2.0", corrected))
-    assert place.joinpath("current/data").stat().st_size == 20
+    assert workdir.joinpath("current/data").stat().st_size == 20
 
 
 def test_same_version_with_different_content_is_installed_and_rolled_back(
-    updater: Updater, place: Path, old: Target, tmp_path: Path
+    updater: Updater, workdir: Path, old: Target, tmp_path: Path
 ) -> None:
     for attempt in ("second", "third"):
         before = updater.measure().digest
@@ -171,7 +171,7 @@ def test_same_version_with_different_content_is_installed_and_rolled_back(
         assert updater.measure().digest == before
         updater.do("stage", "apply", "commit", target=other)
         assert (updater.measure().version, updater.measure().digest) == ("1.0", other.digest)
-        assert len(list(place.glob("releases/**/program"))) == 1
+        assert len(list(workdir.glob("releases/**/program"))) == 1
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_same_version_with_different_content_is_installed_and_rolled_back(
         ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
     ],
 )
-def test_corruption_is_detected(updater: Updater, place: Path, tmp_path: Path, change: str, damage: str) -> None:
+def test_corruption_is_detected(updater: Updater, workdir: Path, tmp_path: Path, change: str, damage: str) -> None:
     content = tmp_path / "content"
     content.joinpath("__pycache__").mkdir(parents=True)
     for name in ("a b", r"unit\x2d", "run", "state.db", "__pycache__/a.pyc"):
@@ -198,7 +198,7 @@ def test_corruption_is_detected(updater: Updater, place: Path, tmp_path: Path, c
     updater.do("stage", "apply", target=target)
     assert updater.measure().digest == target.digest
 
-    subprocess.run(["sh", "-c", change], cwd=place / "current", check=True)
+    subprocess.run(["sh", "-c", change], cwd=workdir / "current", check=True)
 
     measured = updater.measure()
     assert (measured.damage, measured.digest) == (damage, "" if damage else target.digest)
@@ -234,19 +234,19 @@ def test_failed_restart_is_reported_and_can_be_rolled_back(updater: Updater, old
 
 
 @pytest.mark.parametrize("version", ["../../etc", ".", "..", "a/b", ".partial"])
-def test_path_traversal_in_versions_is_rejected(updater: Updater, place: Path, new: Target, version: str) -> None:
+def test_path_traversal_in_versions_is_rejected(updater: Updater, workdir: Path, new: Target, version: str) -> None:
     code, _ = updater.call("stage", Target(version, new.payload))
     assert code == REFUSED
-    assert os.listdir(place / "releases") == ["1.0"]
+    assert os.listdir(workdir / "releases") == ["1.0"]
 
 
-def test_invalid_archive_is_rejected(updater: Updater, place: Path, new: Target) -> None:
+def test_invalid_archive_is_rejected(updater: Updater, workdir: Path, new: Target) -> None:
     assert new.payload is not None
     new.payload.write_bytes(b"no archive")
     code, output = updater.call("stage", new)
     assert code == REFUSED
     assert output.endswith("the artifact is not a tar archive\n")
-    assert os.listdir(place / "releases") == ["1.0"]
+    assert os.listdir(workdir / "releases") == ["1.0"]
 
 
 def test_update_waits_for_a_missing_archive(updater: Updater) -> None:
@@ -255,25 +255,25 @@ def test_update_waits_for_a_missing_archive(updater: Updater) -> None:
 
 
 def test_recovers_from_a_kill_during_unpacking(
-    updater: Updater, place: Path, tmp_path: Path, start_process: ProcessStarter
+    updater: Updater, workdir: Path, tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     """The archive is a pipe, which stays open after half of the content."""
     new = Target("2.0", archive(tmp_path / "big", "2.0", size=MIB))
     assert new.payload is not None
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    unpacked = place / "releases" / ".partial" / "release" / "data"
+    unpacked = workdir / "releases" / ".partial" / "release" / "data"
     write_half = f'exec > "$0"; head --bytes={MIB // 2} "$1"; exec sleep infinity'
     start_process("writer", ["sh", "-c", write_half, pipe, new.payload])
     updater.kill(start_process, "stage", Target("2.0", pipe), when=unpacked.exists)
     assert updater.inspect()["version"] == "1.0"
     updater.do("stage", "apply", target=new)
-    assert place.joinpath("current/data").stat().st_size == MIB
-    assert sorted(os.listdir(place / "releases")) == ["1.0", "2.0"]
+    assert workdir.joinpath("current/data").stat().st_size == MIB
+    assert sorted(os.listdir(workdir / "releases")) == ["1.0", "2.0"]
 
 
 def test_recovers_from_a_kill_at_any_step(
-    updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
+    updater: Updater, workdir: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     for _ in updater.interrupt_at_every_step("stage", new, tmp_path):
         assert updater.inspect()["version"] == "1.0"
@@ -285,14 +285,14 @@ def test_recovers_from_a_kill_at_any_step(
             assert json.loads(Path(seen["config_file"]).read_text()) in ({"level": 1}, {"level": 2})
             # The updater never reports a healthy version other than the running one.
             if seen["health"] == "ok":
-                assert read_running_marker(place).startswith(seen["version"])
+                assert read_running_marker(workdir).startswith(seen["version"])
             # Each cut begins with the state before the verb.
             updater.do("apply", target=before)
         assert updater.inspect()["version"] == target.version
         assert updater.inspect()["health"] == "ok"
     for _ in updater.interrupt_at_every_step("commit", old, tmp_path):
         assert updater.inspect()["version"] == "1.0"
-    assert os.listdir(place / "releases") == ["1.0"]
+    assert os.listdir(workdir / "releases") == ["1.0"]
 
 
 def test_full_disk_postpones_the_update(tmp_path: Path, old: Target, new: Target) -> None:
@@ -327,7 +327,7 @@ def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
     return path
 
 
-def test_unsafe_permission_bits_are_stripped_from_a_release(updater: Updater, place: Path, tmp_path: Path) -> None:
+def test_unsafe_permission_bits_are_stripped_from_a_release(updater: Updater, workdir: Path, tmp_path: Path) -> None:
     content = archive_of(
         tmp_path / "modes.tar",
         (".", tarfile.DIRTYPE, 0o700),
@@ -338,12 +338,12 @@ def test_unsafe_permission_bits_are_stripped_from_a_release(updater: Updater, pl
         ("unreadable", tarfile.REGTYPE, 0o000),
     )
     assert updater.call("stage", Target("3.0", content))[0] == 0
-    release = place / "releases/3.0"
+    release = workdir / "releases/3.0"
     modes = {path.name: path.stat().st_mode & 0o7777 for path in (release, *release.iterdir())}
     assert modes == {"3.0": 0o755, "shared": 0o755, "helper": 0o755, "open": 0o644, "key": 0o600, "unreadable": 0o400}
 
 
-def test_unusual_file_modes_do_not_block_a_non_root_user(place: Path, tmp_path: Path) -> None:
+def test_unusual_file_modes_do_not_block_a_non_root_user(workdir: Path, tmp_path: Path) -> None:
     content = archive_of(
         tmp_path / "modes.tar",
         (".", tarfile.DIRTYPE, 0o500),
@@ -359,20 +359,20 @@ def test_unusual_file_modes_do_not_block_a_non_root_user(place: Path, tmp_path: 
     program.chmod(0o755)
     # The component makes such directories, too.
     restart = "mkdir current/cache && touch current/cache/file && chmod 555 current/cache"
-    updater = Updater(program, place, {"DIRECTORY": str(place), "RESTART": restart})
+    updater = Updater(program, workdir, {"DIRECTORY": str(workdir), "RESTART": restart})
     for version in "123":
         updater.do("stage", "apply", "commit", target=Target(version, content))
-    assert sorted(os.listdir(place / "releases")) == ["2", "3"]
-    place.joinpath("current/closed/unreadable").unlink()
+    assert sorted(os.listdir(workdir / "releases")) == ["2", "3"]
+    workdir.joinpath("current/closed/unreadable").unlink()
     assert updater.measure().damage == "closed/unreadable is missing"
 
 
-def test_archive_cannot_create_device_files(updater: Updater, place: Path, tmp_path: Path) -> None:
+def test_archive_cannot_create_device_files(updater: Updater, workdir: Path, tmp_path: Path) -> None:
     content = archive_of(tmp_path / "device.tar", ("device", tarfile.CHRTYPE, 0o666))
     assert updater.call("stage", Target("3.0", content))[0] in (REFUSED, NOT_NOW)
-    assert not list(place.rglob("device"))
+    assert not list(workdir.rglob("device"))
 
 
-def test_rollback_cannot_escape_the_releases_directory(updater: Updater, place: Path) -> None:
+def test_rollback_cannot_escape_the_releases_directory(updater: Updater, workdir: Path) -> None:
     assert updater.call("rollback", Target("../.."))[0] == REFUSED
-    assert os.readlink(place / "current") == "releases/1.0"
+    assert os.readlink(workdir / "current") == "releases/1.0"

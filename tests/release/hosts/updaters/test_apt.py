@@ -48,7 +48,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Path:
+def workdir(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Path:
     machine.run("dpkg", "--purge", "--force-hold", "gateway", "common", "library", "plugin")
     shutil.rmtree(shared / "repository", ignore_errors=True)
     path = shared / str(request.node.name)
@@ -76,14 +76,14 @@ def package(place: Path, version: str, postinst: str = STARTS, name: str = "gate
 
 
 @pytest.fixture
-def old(place: Path) -> Target:
-    return package(place, "1:1.0~rc1")
+def old(workdir: Path) -> Target:
+    return package(workdir, "1:1.0~rc1")
 
 
 @pytest.fixture
-def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
-    settings = {"PACKAGE": "gateway", "DIRECTORY": str(place)}
-    updater = Updater(shared / "updaters" / "apt", place, settings, machine)
+def updater(machine: Machine, shared: Path, workdir: Path, old: Target) -> Updater:
+    settings = {"PACKAGE": "gateway", "DIRECTORY": str(workdir)}
+    updater = Updater(shared / "updaters" / "apt", workdir, settings, machine)
     assert updater.inspect() == {}
     updater.do("stage", "apply", "commit", target=old)
     return updater
@@ -118,18 +118,18 @@ def versions(machine: Machine) -> str:
 
 
 @pytest.fixture
-def preinstalled(machine: Machine, shared: Path, place: Path) -> Updater:
+def preinstalled(machine: Machine, shared: Path, workdir: Path) -> Updater:
     """The updater of a pair that came with the machine, and is in no source."""
-    machine.run("dpkg", "--install", *(str(release.payload) for release in pair(place, "1")))
+    machine.run("dpkg", "--install", *(str(release.payload) for release in pair(workdir, "1")))
     machine.run("apt-mark", "auto", "common")
-    return Updater(shared / "updaters" / "apt", place, {"PACKAGE": "gateway"}, machine)
+    return Updater(shared / "updaters" / "apt", workdir, {"PACKAGE": "gateway"}, machine)
 
 
 def test_all_updated_packages_are_rolled_back_despite_an_apt_hold(
-    preinstalled: Updater, machine: Machine, place: Path, shared: Path
+    preinstalled: Updater, machine: Machine, workdir: Path, shared: Path
 ) -> None:
-    library = package(place, "1", ":", "library", "Breaks: gateway (<< 2)\n")
-    publish(shared, *pair(place, "2", ", library"), *pair(place, "3"), library)
+    library = package(workdir, "1", ":", "library", "Breaks: gateway (<< 2)\n")
+    publish(shared, *pair(workdir, "2", ", library"), *pair(workdir, "3"), library)
     machine.write("/etc/gateway.conf", "mine")
     machine.run("dpkg-divert", "--rename", "--divert", "/opt/diverted", "/opt/common/version")
     machine.run("apt-mark", "hold", "common")
@@ -155,14 +155,14 @@ def test_all_updated_packages_are_rolled_back_despite_an_apt_hold(
 
 
 def test_previous_and_preinstalled_packages_are_retained(
-    preinstalled: Updater, machine: Machine, place: Path, shared: Path
+    preinstalled: Updater, machine: Machine, workdir: Path, shared: Path
 ) -> None:
-    library = package(place, "1", ":", "library")
-    third = pair(place, "3", ", library")
-    for targets in (pair(place, "2"), third, pair(place, "4", ", library")):
+    library = package(workdir, "1", ":", "library")
+    third = pair(workdir, "3", ", library")
+    for targets in (pair(workdir, "2"), third, pair(workdir, "4", ", library")):
         publish(shared, *targets, library)
         preinstalled.do("stage", "apply", "commit", target=targets[0])
-    publish(shared, *pair(place, "5", postinst=FAILS))
+    publish(shared, *pair(workdir, "5", postinst=FAILS))
     preinstalled.do("stage", target=Target("5"))
     assert preinstalled.call("apply", Target("5"))[0] != DONE
     preinstalled.do("rollback", target=Target("4"))
@@ -175,41 +175,41 @@ def test_previous_and_preinstalled_packages_are_retained(
 
     # A package that another package now depends on is not removed.
     preinstalled.do("stage", "apply", target=Target("3"))
-    plugin = package(place, "1", ":", "plugin", "Depends: library\n")
+    plugin = package(workdir, "1", ":", "plugin", "Depends: library\n")
     machine.run("dpkg", "--install", str(plugin.payload))
     preinstalled.do("rollback", target=Target("1"))
     assert versions(machine) == "common:1 gateway:1 library:1 plugin:1"
 
 
-def test_staging_requires_a_rollback_target(preinstalled: Updater, machine: Machine, place: Path) -> None:
+def test_staging_requires_a_rollback_target(preinstalled: Updater, machine: Machine, workdir: Path) -> None:
     machine.run("dd", "if=/dev/zero", "of=/opt/gateway/version", "bs=1M", "count=2")
-    machine.run("mkdir", place / "packages")
-    machine.run("mount", "-t", "tmpfs", "-o", "size=1M", "tmpfs", place / "packages")
-    code, output = preinstalled.call("stage", package(place, "2"))
+    machine.run("mkdir", workdir / "packages")
+    machine.run("mount", "-t", "tmpfs", "-o", "size=1M", "tmpfs", workdir / "packages")
+    code, output = preinstalled.call("stage", package(workdir, "2"))
     assert (code, "failed to save the installed package" in output) == (NOT_NOW, True)
     assert preinstalled.inspect()["version"] == "1"
 
 
-def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None:
-    assert read_running_marker(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
-    new = package(place, "2.0")  # older than 1:1.0 for Debian
+def test_update_and_rollback(updater: Updater, workdir: Path, old: Target) -> None:
+    assert read_running_marker(workdir) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+    new = package(workdir, "2.0")  # older than 1:1.0 for Debian
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1:1.0~rc1"
     updater.do("apply", target=new)
-    assert read_running_marker(place) == '2.0{"version": "2.0"}'
+    assert read_running_marker(workdir) == '2.0{"version": "2.0"}'
     assert updater.inspect() == {
         "version": "2.0",
         "digest": new.digest,
-        "config_file": f"{place}/config.json",
+        "config_file": f"{workdir}/config.json",
         "health": "ok",
     }
     updater.do("rollback", target=Target(old.version, config=old.config))
     assert updater.measure().digest == old.digest
-    assert read_running_marker(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+    assert read_running_marker(workdir) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
-def test_half_configured_package_fails_and_can_be_rolled_back(updater: Updater, place: Path, old: Target) -> None:
-    new = package(place, "2.0", FAILS)
+def test_half_configured_package_fails_and_can_be_rolled_back(updater: Updater, workdir: Path, old: Target) -> None:
+    new = package(workdir, "2.0", FAILS)
     updater.do("stage", target=new)
     code, output = updater.call("apply", new)
     assert code not in {DONE, NOT_NOW, REFUSED}
@@ -221,12 +221,12 @@ def test_half_configured_package_fails_and_can_be_rolled_back(updater: Updater, 
 
 
 def test_recovers_from_a_kill_during_installation(
-    updater: Updater, machine: Machine, place: Path, old: Target, start_process: ProcessStarter
+    updater: Updater, machine: Machine, workdir: Path, old: Target, start_process: ProcessStarter
 ) -> None:
     dpkg_runs = ("pgrep", "--exact", "apt-get|dpkg")
-    new = package(place, "2.0", HANGS)
+    new = package(workdir, "2.0", HANGS)
     updater.do("stage", target=new)
-    updater.kill(start_process, "apply", new, when=place.joinpath("hangs").exists)
+    updater.kill(start_process, "apply", new, when=workdir.joinpath("hangs").exists)
     wait_until(lambda: machine.call(*dpkg_runs).returncode != 0, "the killed programs have ended")
     assert updater.inspect()["health"] == "failed"
     updater.do("rollback", target=old)
@@ -234,20 +234,20 @@ def test_recovers_from_a_kill_during_installation(
     assert updater.inspect()["health"] == "ok"
 
 
-def test_recovers_from_an_interrupted_dpkg_run(updater: Updater, place: Path, machine: Machine) -> None:
+def test_recovers_from_an_interrupted_dpkg_run(updater: Updater, workdir: Path, machine: Machine) -> None:
     """dpkg was killed before it merged its journal, which makes apt reject everything."""
     journal = "dpkg --status gateway | sed 's/^Status:.*/Status: install ok unpacked/' > /var/lib/dpkg/updates/0000"
     machine.run("sh", "-c", journal)
     assert machine.call("apt-get", "install", "gateway").returncode != 0
-    new = package(place, "2.0")
+    new = package(workdir, "2.0")
     updater.do("stage", "apply", target=new)
     assert updater.inspect()["version"] == "2.0"
 
 
 def test_update_waits_for_the_dpkg_lock(
-    updater: Updater, place: Path, machine: Machine, start_process: ProcessStarter
+    updater: Updater, workdir: Path, machine: Machine, start_process: ProcessStarter
 ) -> None:
-    new = package(place, "2.0")
+    new = package(workdir, "2.0")
     updater.do("stage", target=new)
     other = start_process("other", [*machine.enter, "python3", "-c", LOCK])
     other.wait_for_log("locked")
@@ -259,8 +259,8 @@ def test_update_waits_for_the_dpkg_lock(
     assert updater.inspect()["version"] == "2.0"
 
 
-def test_unrelated_packages_are_rejected(updater: Updater, place: Path) -> None:
-    other = package(place, "2.0", name="other")
+def test_unrelated_packages_are_rejected(updater: Updater, workdir: Path) -> None:
+    other = package(workdir, "2.0", name="other")
     assert updater.call("stage", other) == (REFUSED, "the artifact contains other=2.0, expected gateway=2.0\n")
     assert updater.call("stage", Target("3.0", other.payload))[0] == REFUSED
     assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
@@ -276,9 +276,9 @@ def test_corrupt_package_is_reinstalled(updater: Updater, machine: Machine, old:
 
 
 def test_same_version_with_different_content_is_installed_and_rolled_back(
-    updater: Updater, place: Path, old: Target
+    updater: Updater, workdir: Path, old: Target
 ) -> None:
-    other = package(place / "other", old.version, ":")
+    other = package(workdir / "other", old.version, ":")
     updater.do("stage", "apply", target=other)
     assert updater.measure().digest == other.digest
     updater.do("rollback", target=Target(old.version))
@@ -286,9 +286,9 @@ def test_same_version_with_different_content_is_installed_and_rolled_back(
 
 
 def test_externally_installed_package_is_compared_with_the_payload(
-    updater: Updater, machine: Machine, place: Path
+    updater: Updater, machine: Machine, workdir: Path
 ) -> None:
-    new = package(place, "2.0")
+    new = package(workdir, "2.0")
     machine.run("dpkg", "--install", str(new.payload))
     assert updater.measure().is_adoptable
     for change in ("echo other > /opt/gateway/version", "rm /opt/gateway/version"):
@@ -300,12 +300,12 @@ def test_externally_installed_package_is_compared_with_the_payload(
 
 
 def test_versions_are_installed_from_a_repository(
-    updater: Updater, machine: Machine, place: Path, shared: Path, old: Target
+    updater: Updater, machine: Machine, workdir: Path, shared: Path, old: Target
 ) -> None:
-    new = package(place, "2.0")
+    new = package(workdir, "2.0")
     assert updater.call("stage", Target("2.0"))[0] == NOT_NOW
     assert new.payload is not None
-    publish(shared, new, package(place, "1.0", ":", "library"))
+    publish(shared, new, package(workdir, "1.0", ":", "library"))
     updater.do("stage", "apply", target=Target("2.0"))
     assert (updater.measure().version, updater.measure().digest) == ("2.0", new.digest)
     updater.do("rollback", target=Target(old.version))
@@ -314,11 +314,11 @@ def test_versions_are_installed_from_a_repository(
     # Where the content is required, neither the version, nor what it depends on, nor its rollback is downloaded.
     updater.environment["SOUVERIX_CONTENT_REQUIRED"] = "yes"
     assert updater.call("stage", Target("2.0"))[0] == REFUSED
-    dependent = package(place, "3.0", control="Depends: library\n")
+    dependent = package(workdir, "3.0", control="Depends: library\n")
     code, output = updater.call("stage", dependent)
     assert (code, "library" in output) == (NOT_NOW, True)
     machine.run("dpkg", "--install", new.payload)
-    updater.do("stage", "apply", target=package(place, "4.0"))
+    updater.do("stage", "apply", target=package(workdir, "4.0"))
     updater.do("rollback", target=Target("2.0"))
     assert (updater.measure().version, updater.measure().digest) == ("2.0", "")
     del updater.environment["SOUVERIX_CONTENT_REQUIRED"]

@@ -49,7 +49,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def place(shared: Path, request: pytest.FixtureRequest) -> Path:
+def workdir(shared: Path, request: pytest.FixtureRequest) -> Path:
     path = shared / str(request.node.name)
     path.mkdir()
     return path
@@ -65,19 +65,19 @@ def release(machine: Machine, directory: Path, version: str, program: str = WORK
 
 
 @pytest.fixture
-def old(machine: Machine, place: Path) -> Target:
-    return release(machine, place, "1.0")
+def old(machine: Machine, workdir: Path) -> Target:
+    return release(machine, workdir, "1.0")
 
 
 @pytest.fixture
-def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
+def updater(machine: Machine, shared: Path, workdir: Path, old: Target) -> Updater:
     settings = {
-        "NAME": place.name,
+        "NAME": workdir.name,
         "IMAGE": IMAGE,
-        "OPTIONS": f"{OPTIONS} --volume={place}:/data",
-        "DIRECTORY": str(place),
+        "OPTIONS": f"{OPTIONS} --volume={workdir}:/data",
+        "DIRECTORY": str(workdir),
     }
-    updater = Updater(shared / "updaters" / "podman", place, settings, machine)
+    updater = Updater(shared / "updaters" / "podman", workdir, settings, machine)
     assert updater.inspect() == {}
     updater.do("stage", "apply", "commit", target=old)
     wait_until(lambda: is_running(updater, "1.0"), "the old version runs")
@@ -94,8 +94,8 @@ def image_of(machine: Machine, directory: Path) -> str:
     return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", directory.name).strip()
 
 
-def test_update_and_rollback(updater: Updater, machine: Machine, place: Path, old: Target) -> None:
-    new = release(machine, place, "2.0")
+def test_update_and_rollback(updater: Updater, machine: Machine, workdir: Path, old: Target) -> None:
+    new = release(machine, workdir, "2.0")
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1.0"
     updater.do("apply", target=new)
@@ -103,8 +103,8 @@ def test_update_and_rollback(updater: Updater, machine: Machine, place: Path, ol
     assert updater.inspect() == {
         "version": "2.0",
         "digest": new.digest,
-        "value.image_id": image_of(machine, place),
-        "config_file": f"{place}/config.json",
+        "value.image_id": image_of(machine, workdir),
+        "config_file": f"{workdir}/config.json",
         "health": "ok",
     }
     updater.do("rollback", target=old)
@@ -114,11 +114,11 @@ def test_update_and_rollback(updater: Updater, machine: Machine, place: Path, ol
 
 
 def test_previous_and_preinstalled_images_are_retained(
-    machine: Machine, shared: Path, place: Path, old: Target
+    machine: Machine, shared: Path, workdir: Path, old: Target
 ) -> None:
-    image, options = "localhost/by-hand", f"{OPTIONS} --volume={place}:/data"
-    settings = {"NAME": place.name, "IMAGE": image, "OPTIONS": options, "DIRECTORY": str(place)}
-    updater = Updater(shared / "updaters" / "podman", place, settings, machine)
+    image, options = "localhost/by-hand", f"{OPTIONS} --volume={workdir}:/data"
+    settings = {"NAME": workdir.name, "IMAGE": image, "OPTIONS": options, "DIRECTORY": str(workdir)}
+    updater = Updater(shared / "updaters" / "podman", workdir, settings, machine)
 
     def images() -> set[str]:
         return set(machine.run("podman", "images", "--quiet").split())
@@ -127,14 +127,14 @@ def test_previous_and_preinstalled_images_are_retained(
     machine.run("podman", "load", "--input", str(old.payload))
     machine.run("podman", "tag", "made:1.0", f"{image}:1.0")
     machine.run("podman", "rmi", "made:1.0")
-    machine.run("podman", "run", "-d", f"--name={place.name}", *options.split(), f"{image}:1.0")
-    original = image_of(machine, place)
+    machine.run("podman", "run", "-d", f"--name={workdir.name}", *options.split(), f"{image}:1.0")
+    original = image_of(machine, workdir)
     assert updater.inspect()["version"] == "1.0"
-    first, second, third, bad = (release(machine, place, f"2.{minor}") for minor in range(4))
+    first, second, third, bad = (release(machine, workdir, f"2.{minor}") for minor in range(4))
 
     updater.do("stage", "apply", target=first)
     assert updater.call("rollback", Target("1.0"), SOUVERIX_REMOVE_CONFIG="1")[0] == DONE
-    assert (image_of(machine, place), "config_file" in updater.inspect()) == (original, False)
+    assert (image_of(machine, workdir), "config_file" in updater.inspect()) == (original, False)
 
     for good in (first, second, third):
         updater.do("stage", "apply", "commit", target=good)
@@ -144,19 +144,19 @@ def test_previous_and_preinstalled_images_are_retained(
     updater.do("stage", "apply", "commit", target=Target(second.version))
     assert updater.inspect()["digest"] == second.digest
     updater.do("stage", "apply", "commit", target=Target("1.0"))
-    assert (image_of(machine, place), updater.inspect()["version"]) == (original, "1.0")
+    assert (image_of(machine, workdir), updater.inspect()["version"]) == (original, "1.0")
     assert len(images() - before) == 2
 
 
-def test_configuration_only_update(updater: Updater, place: Path) -> None:
-    updater.do("stage", "apply", target=Target(config=write_config(place / "x.json", level=2)))
-    running = place / "running"
+def test_configuration_only_update(updater: Updater, workdir: Path) -> None:
+    updater.do("stage", "apply", target=Target(config=write_config(workdir / "x.json", level=2)))
+    running = workdir / "running"
     wait_until(lambda: running.read_text() == '1.0{"level": 2}', "it reads the configuration")
     assert updater.inspect()["version"] == "1.0"
 
 
-def test_crashing_version_is_detected(updater: Updater, machine: Machine, place: Path, old: Target) -> None:
-    new = release(machine, place, "2.0", "sleep 0.2; false")
+def test_crashing_version_is_detected(updater: Updater, machine: Machine, workdir: Path, old: Target) -> None:
+    new = release(machine, workdir, "2.0", "sleep 0.2; false")
     updater.do("stage", "apply", target=new)
     wait_until(lambda: updater.inspect()["health"] == "degraded", "its crashes are seen")
     updater.do("rollback", target=old)
@@ -164,9 +164,9 @@ def test_crashing_version_is_detected(updater: Updater, machine: Machine, place:
 
 
 def test_recovers_from_a_kill_while_replacing_the_container(
-    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+    updater: Updater, machine: Machine, workdir: Path, start_process: ProcessStarter
 ) -> None:
-    new = release(machine, place, "2.0")
+    new = release(machine, workdir, "2.0")
     updater.do("stage", target=new)
     runs = ("pgrep", "--full", "^podman run")
     updater.kill(start_process, "apply", new, when=lambda: machine.call(*runs).returncode == DONE)
@@ -177,16 +177,16 @@ def test_recovers_from_a_kill_while_replacing_the_container(
 
 
 def test_recovers_from_a_kill_while_stopping_the_old_container(
-    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+    updater: Updater, machine: Machine, workdir: Path, start_process: ProcessStarter
 ) -> None:
     def show(field: str) -> str:
-        return machine.run("podman", "inspect", f"--format={{{{.State.{field}}}}}", place.name)
+        return machine.run("podman", "inspect", f"--format={{{{.State.{field}}}}}", workdir.name)
 
     # This container ignores SIGTERM, so its stop takes the whole time.
     updater.environment["OPTIONS"] += " --stop-timeout=10"
-    updater.do("stage", "apply", target=release(machine, place, "2.0"))
+    updater.do("stage", "apply", target=release(machine, workdir, "2.0"))
     process = f"/proc/{show('Pid').strip()}"
-    new = release(machine, place, "3.0")
+    new = release(machine, workdir, "3.0")
     updater.do("stage", target=new)
     updater.kill(start_process, "apply", new, when=lambda: show("Status") == "stopping\n")
     updater.do("apply", target=new)
@@ -194,8 +194,8 @@ def test_recovers_from_a_kill_while_stopping_the_old_container(
     wait_until(lambda: machine.call("test", "-e", process).returncode != 0, "the old one is gone")
 
 
-def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Path) -> None:
-    assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
+def test_unavailable_image_is_rejected_or_postponed(updater: Updater, workdir: Path) -> None:
+    assert updater.call("stage", Target("2.0", write_config(workdir / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nothing listens there
     rejection = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
     assert rejection == (REFUSED, "no artifact is available for this version, and pulling is not allowed\n")
@@ -218,38 +218,38 @@ def pack_image(machine: Machine, directory: Path, version: str, types: Sequence[
 
 
 def test_image_is_identified_by_its_config_digest_and_not_by_tag(
-    updater: Updater, machine: Machine, place: Path
+    updater: Updater, machine: Machine, workdir: Path
 ) -> None:
     for version, types in (("2.0", OCI_TYPES), ("3.0", DOCKER_TYPES)):
-        new = pack_image(machine, place, version, types)
+        new = pack_image(machine, workdir, version, types)
         updater.do("stage", target=new)
-        machine.run("podman", "tag", image_of(machine, place), f"{IMAGE}:{version}")
+        machine.run("podman", "tag", image_of(machine, workdir), f"{IMAGE}:{version}")
         updater.do("apply", "commit", target=new)
         wait_until(lambda: is_running(updater, new.version), "the new version runs")  # noqa: B023 called at once
-        assert updater.inspect()["digest"] == image_of(machine, place) == new.image_id
+        assert updater.inspect()["digest"] == image_of(machine, workdir) == new.image_id
 
 
 def test_container_without_a_recorded_image_is_adopted_and_a_manual_one_is_detected(
-    updater: Updater, machine: Machine, place: Path, old: Target
+    updater: Updater, machine: Machine, workdir: Path, old: Target
 ) -> None:
-    machine.run("rm", "-r", place / "images")
+    machine.run("rm", "-r", workdir / "images")
     assert updater.inspect()["digest"] == "unknown"
-    container = machine.run("podman", "inspect", "--format={{.Id}}", place.name)
+    container = machine.run("podman", "inspect", "--format={{.Id}}", workdir.name)
     updater.do("adopt", target=old)
     assert updater.inspect()["digest"] == old.digest
-    assert machine.run("podman", "inspect", "--format={{.Id}}", place.name) == container
+    assert machine.run("podman", "inspect", "--format={{.Id}}", workdir.name) == container
 
-    other = machine.run("podman", "commit", "--quiet", place.name).split()[-1]
-    by_hand = ("--replace", f"--name={place.name}", "--label=souverix.version=1.0", other)
+    other = machine.run("podman", "commit", "--quiet", workdir.name).split()[-1]
+    by_hand = ("--replace", f"--name={workdir.name}", "--label=souverix.version=1.0", other)
     machine.run("podman", "run", "--detach", *OPTIONS.split(), *by_hand)
     assert updater.inspect()["digest"] == f"sha256:{other}"
     updater.do("stage", "apply", "commit", target=old)
     assert updater.inspect()["digest"] == old.digest
 
 
-def test_container_can_follow_the_symlink_to_its_secrets(updater: Updater, place: Path) -> None:
-    place.joinpath("secret").mkdir()
-    updater.environment["SOUVERIX_SECRET_DIR"] = str(place / "secret")
-    updater.do("apply", target=Target(config=write_config(place / "new", password="sesame")))
-    assert place.joinpath("config.json").readlink() == place / "secret/config.json"
-    wait_until(lambda: "sesame" in place.joinpath("running").read_text(), "it has read the secret")
+def test_container_can_follow_the_symlink_to_its_secrets(updater: Updater, workdir: Path) -> None:
+    workdir.joinpath("secret").mkdir()
+    updater.environment["SOUVERIX_SECRET_DIR"] = str(workdir / "secret")
+    updater.do("apply", target=Target(config=write_config(workdir / "new", password="sesame")))
+    assert workdir.joinpath("config.json").readlink() == workdir / "secret/config.json"
+    wait_until(lambda: "sesame" in workdir.joinpath("running").read_text(), "it has read the secret")

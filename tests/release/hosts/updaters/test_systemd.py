@@ -34,7 +34,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def place(shared: Path, request: pytest.FixtureRequest) -> Path:
+def workdir(shared: Path, request: pytest.FixtureRequest) -> Path:
     path = shared / str(request.node.name)
     path.mkdir()
     return path
@@ -54,14 +54,14 @@ def release(directory: Path, version: str, program: str) -> Target:
 
 
 @pytest.fixture
-def old(place: Path) -> Target:
-    return release(place, "1.0", GOOD)
+def old(workdir: Path) -> Target:
+    return release(workdir, "1.0", GOOD)
 
 
 @pytest.fixture
-def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
-    settings = {"DIRECTORY": str(place), "UNIT": f"{place.name}.service"}
-    updater = Updater(shared / "updaters" / "systemd", place, settings, machine)
+def updater(machine: Machine, shared: Path, workdir: Path, old: Target) -> Updater:
+    settings = {"DIRECTORY": str(workdir), "UNIT": f"{workdir.name}.service"}
+    updater = Updater(shared / "updaters" / "systemd", workdir, settings, machine)
     updater.do("stage", "apply", "commit", target=old)
     wait_until(lambda: is_running(updater, "1.0"), "the old version runs")
     return updater
@@ -72,8 +72,8 @@ def is_running(updater: Updater, version: str) -> bool:
     return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
 
 
-def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None:
-    new = release(place, "2.0", GOOD + " # new")
+def test_update_and_rollback(updater: Updater, workdir: Path, old: Target) -> None:
+    new = release(workdir, "2.0", GOOD + " # new")
     updater.do("stage", "apply", target=new)
     wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
     assert updater.inspect()["health"] == "ok"
@@ -93,8 +93,8 @@ def test_unit_starts_at_boot(updater: Updater, machine: Machine) -> None:
     assert machine.run("systemctl", "is-enabled", updater.environment["UNIT"]) == "enabled\n"
 
 
-def test_crashing_version_is_detected(updater: Updater, place: Path, old: Target) -> None:
-    updater.do("stage", "apply", target=release(place, "2.0", CRASHES))
+def test_crashing_version_is_detected(updater: Updater, workdir: Path, old: Target) -> None:
+    updater.do("stage", "apply", target=release(workdir, "2.0", CRASHES))
     wait_until(lambda: updater.inspect()["health"] == "failed", "systemd gives up")
     assert updater.inspect()["reason"] == "the unit is failed: exit-code"
     assert updater.inspect()["final"] == "yes"
@@ -104,10 +104,10 @@ def test_crashing_version_is_detected(updater: Updater, place: Path, old: Target
     assert updater.inspect()["health"] == "ok"
 
 
-def test_slow_crash_loop_is_a_definite_failure(updater: Updater, place: Path) -> None:
+def test_slow_crash_loop_is_a_definite_failure(updater: Updater, workdir: Path) -> None:
     """Observed with systemd 252: this unit stays below the start rate limit, so it never becomes `failed`."""
     override = f"{CRASHES}\n[Unit]\nStartLimitIntervalSec=10ms\n[Service]"
-    updater.do("stage", "apply", target=release(place, "2.0", override))
+    updater.do("stage", "apply", target=release(workdir, "2.0", override))
     wait_until(
         lambda: {"health": "degraded", "final": "yes"}.items() <= updater.inspect().items(),
         "the crash loop is reported",
@@ -126,8 +126,8 @@ def test_crashes_between_inspections_are_detected(updater: Updater, machine: Mac
     assert updater.inspect()["health"] == "ok"
 
 
-def test_recovers_from_a_kill_at_any_step(updater: Updater, place: Path, shared: Path) -> None:
-    new = release(place, "2.0", GOOD + " # new")
+def test_recovers_from_a_kill_at_any_step(updater: Updater, workdir: Path, shared: Path) -> None:
+    new = release(workdir, "2.0", GOOD + " # new")
     updater.do("stage", target=new)
     for _ in updater.interrupt_at_every_step("apply", new, shared):
         seen = updater.inspect()
@@ -137,11 +137,11 @@ def test_recovers_from_a_kill_at_any_step(updater: Updater, place: Path, shared:
 
 
 def test_added_unit_cannot_replace_another_and_is_removed_completely(
-    machine: Machine, shared: Path, place: Path, old: Target
+    machine: Machine, shared: Path, workdir: Path, old: Target
 ) -> None:
-    unit = f"{place.name}.service"
-    settings = {"DIRECTORY": str(place), "UNIT": unit, "SOUVERIX_ADDED": "1"}
-    added = Updater(shared / "updaters" / "systemd", place, settings, machine)
+    unit = f"{workdir.name}.service"
+    settings = {"DIRECTORY": str(workdir), "UNIT": unit, "SOUVERIX_ADDED": "1"}
+    added = Updater(shared / "updaters" / "systemd", workdir, settings, machine)
     machine.write(f"/lib/systemd/system/{unit}", UNIT.format(program="/bin/sleep infinity"))
     machine.run("systemctl", "start", unit)
     with pytest.raises(AssertionError, match="already exists on the node and does not belong"):
@@ -149,7 +149,7 @@ def test_added_unit_cannot_replace_another_and_is_removed_completely(
     added.do("remove", target=Target())
     machine.run("sh", "-ec", f"systemctl is-active {unit}; systemctl stop {unit}; rm /lib/systemd/system/{unit}")
 
-    for target in (old, release(place, "2.0", GOOD)):
+    for target in (old, release(workdir, "2.0", GOOD)):
         added.do("stage", "apply", "commit", target=target)
     wait_until(lambda: is_running(added, "2.0"), "it runs")
     added.do("remove", "remove", target=Target())

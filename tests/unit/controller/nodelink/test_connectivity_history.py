@@ -194,7 +194,7 @@ def test_only_long_replays_are_recorded_during_a_reconnect_storm() -> None:
     assert len(queue.pop_due(TRANSIENT_DELAY_S, 100)) == STORM_NODES
 
 
-def told_intervals(held: Link) -> list[int]:
+def announced_intervals(held: Link) -> list[int]:
     return [frame.heartbeat_timing.heartbeat_interval.seconds for frame in held._outbox]  # noqa: SLF001
 
 
@@ -207,11 +207,11 @@ def test_link_timeout_uses_the_interval_sent_to_its_agent() -> None:
     for nodes in (10_000, 9_000):
         links.set_node_count(nodes)
         links.send_timing_updates(0.0)
-    assert told_intervals(present) == [40]
+    assert announced_intervals(present) == [40]
     assert links.is_alive(present, 59.0)
     links.set_node_count(2)
     links.send_timing_updates(39.0)
-    assert told_intervals(present) == [40, 1]
+    assert announced_intervals(present) == [40, 1]
     assert links.is_alive(present, 45.0), "the new timing may still be under way"
     assert not links.is_alive(present, 100.0)
 
@@ -223,7 +223,7 @@ def test_timing_updates_are_sent_in_limited_batches() -> None:
     links.set_node_count(600)
     for expected_count in (250, 500, 600, 600):
         links.send_timing_updates(0.0)
-        assert sum(len(told_intervals(held)) for held in links) == expected_count
+        assert sum(len(announced_intervals(held)) for held in links) == expected_count
 
 
 def test_node_that_changes_again_keeps_its_place_in_the_queue() -> None:

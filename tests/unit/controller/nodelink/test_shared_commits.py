@@ -140,8 +140,8 @@ async def history(path: Path, seed: int) -> tuple[dict[str, list[tuple[int, str]
         agent = agents[node] = ScriptedAgent(controller, node, run="one")
         durable = (await agent.handshake()).welcome.reports_acknowledged
         assert durable == len(await logged_reports(controller, node))
-        for each in made[node][durable:]:
-            await agent.send(report=each)
+        for unsent in made[node][durable:]:
+            await agent.send(report=unsent)
 
     for is_last in (False, False, True):
         async with directory.serve() as controller:

@@ -52,9 +52,9 @@ from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_sibling_domains(tmp_path) as place:
-        yield place
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_sibling_domains(tmp_path) as controller:
+        yield controller
 
 
 async def set_health(root: Controller, health: node_pb2.RuntimeHealth) -> None:
@@ -137,19 +137,19 @@ async def visible_error(root: Controller, method: MethodDescriptor, request: Any
     return "allowed"
 
 
-async def test_forbidden_and_nonexistent_resources_return_the_same_error(top: Controller) -> None:
+async def test_forbidden_and_nonexistent_resources_return_the_same_error(root: Controller) -> None:
     command = command_pb2.IssueCommandRequest(targets={"nodes": ["foreign"]}, action={"restart": {}})
     below = domain_pb2.CreateDomainRequest(domain_id="below", spec={"parent": OURS})
-    await top.stub.CreateDomain(below, **ALICE)
+    await root.stub.CreateDomain(below, **ALICE)
     spec = {"kind": "ARTIFACT_KIND_FILES", "component": "c", "version": "1", "digest": f"sha256:{0:064}"}
     artifact = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id="a", spec=spec)
-    await top.stub.CreateArtifact(artifact, **ALICE)
+    await root.stub.CreateArtifact(artifact, **ALICE)
     pairs = {
         "nodes/foreign": "nodes/missing",
         f"domains/{THEIRS}": "domains/missing",
         f"controllers/{THEIRS}-control": "controllers/missing-control",
-        await foreign_item(top): "attention/missing",
-        (await top.stub.IssueCommand(command, **ADMIN)).command.name: "commands/missing",
+        await foreign_item(root): "attention/missing",
+        (await root.stub.IssueCommand(command, **ADMIN)).command.name: "commands/missing",
     }
     compared, differing = set(), []
     for name, rule in METHODS.items():
@@ -159,89 +159,89 @@ async def test_forbidden_and_nonexistent_resources_return_the_same_error(top: Co
         for foreign, missing in pairs.items():
             both = (requests_about(method, foreign), requests_about(method, missing))
             for one, other in zip(*both, strict=True):
-                message = await visible_error(top, method, one)
+                message = await visible_error(root, method, one)
                 message = message.replace(foreign.partition("/")[2], missing.partition("/")[2])
                 compared.add(method.name)
-                if message != await visible_error(top, method, other):
+                if message != await visible_error(root, method, other):
                     differing.append(f"{method.name} {foreign}: {message}")
     assert not differing, "\n".join(differing)
     assert len(compared) > 90
 
 
-async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller) -> None:
-    _, info, text = await expect_rpc_error(top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
+async def test_rejection_is_audited_in_the_domain_that_it_hides(root: Controller) -> None:
+    _, info, text = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
     assert THEIRS not in f"{info} {text}"
     request = audit_pb2.ListAuditEntriesRequest(domain=THEIRS, principal="user:alice")
-    (entry,) = (await top.stub.ListAuditEntries(request, **ADMIN)).entries
+    (entry,) = (await root.stub.ListAuditEntries(request, **ADMIN)).entries
     assert entry.record.resource == "nodes/foreign"
 
 
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
-async def test_page_token_cannot_expose_events_of_another_node(top: Controller, domain: str) -> None:
+async def test_page_token_cannot_expose_events_of_another_node(root: Controller, domain: str) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
-    await write_record(top, other, node_pb2.DesiredState(components=app("secret")))
+    await write_record(root, other, node_pb2.DesiredState(components=app("secret")))
     request = node_pb2.ListEventsRequest(node="own", domain=OURS, aspects=[DESIRED_STATE])
     request.page_token = encode_token(query_digest(request), f"{wall_clock_ms()} {other.subject} 0 0 0")
-    assert not (await top.stub.ListEvents(request, **ALICE)).events
+    assert not (await root.stub.ListEvents(request, **ALICE)).events
 
 
-async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: Controller) -> None:
+async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(root: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", ACTUAL_STATE)
     updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
-    await write_record(top, key, node_pb2.ActualState(components=[updated]))
+    await write_record(root, key, node_pb2.ActualState(components=[updated]))
     everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
-    assert {event.node for event in (await top.stub.ListEvents(everything, **ALICE)).events} == {"own"}
-    assert (await expect_rpc_error(top.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
+    assert {event.node for event in (await root.stub.ListEvents(everything, **ALICE)).events} == {"own"}
+    assert (await expect_rpc_error(root.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
 
-    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
-    events = (await top.stub.ListEvents(named, **ADMIN)).events
+    await root.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
+    events = (await root.stub.ListEvents(named, **ADMIN)).events
     assert [event.state for event in events if event.component] == ["SUCCEEDED", "STARTED"]
-    shown = str(await top.stub.ListEvents(everything, **ALICE))
+    shown = str(await root.stub.ListEvents(everything, **ALICE))
     assert "secret" not in shown
     assert THEIRS not in shown
 
 
-async def test_history_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
+async def test_history_of_a_moved_node_stays_with_its_former_domain(root: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
-    await write_record(top, key, node_pb2.DesiredState(components=app("secret")))
+    await write_record(root, key, node_pb2.DesiredState(components=app("secret")))
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")
-    await write_record(top, key, node_pb2.DesiredState(components=app("handed-over")))
-    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
+    await write_record(root, key, node_pb2.DesiredState(components=app("handed-over")))
+    await root.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
 
     events = node_pb2.ListEventsRequest(node="foreign", kinds=["EVENT_KIND_RECORD"])
-    assert "secret" in str(await top.stub.ListEvents(events, **ADMIN))
-    shown = await top.stub.ListEvents(events, **ALICE)
+    assert "secret" in str(await root.stub.ListEvents(events, **ADMIN))
+    shown = await root.stub.ListEvents(events, **ALICE)
     assert {event.domain for event in shown.events} == {OURS}
     assert shown.HasField("incomplete_until_time")
     past = node_pb2.GetNodeRequest(name=key.subject, as_of_time=timestamp(then_ms))
-    assert "secret" in str(await top.stub.GetNode(past, **ADMIN))
-    code, _, _ = await expect_rpc_error(top.stub.GetNode(past, **ALICE))
+    assert "secret" in str(await root.stub.GetNode(past, **ADMIN))
+    code, _, _ = await expect_rpc_error(root.stub.GetNode(past, **ALICE))
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_resumed_node_watch_leaks_no_hidden_node_or_domain(top: Controller) -> None:
-    first = top.stub.WatchNodes(node_pb2.WatchNodesRequest(), **ALICE)
+async def test_resumed_node_watch_leaks_no_hidden_node_or_domain(root: Controller) -> None:
+    first = root.stub.WatchNodes(node_pb2.WatchNodesRequest(), **ALICE)
     token = (await until_bookmark(first))[-1].resume_token
     first.cancel()
-    watch = top.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token=token), **ALICE)
+    watch = root.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token=token), **ALICE)
     await until_bookmark(watch)
-    await create_node(top, THEIRS, "another")
-    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
+    await create_node(root, THEIRS, "another")
+    await root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/own", domain=THEIRS), **ADMIN)
     while not (step := await watch.read()).deleted:
         pass
     watch.cancel()
     assert (step.deleted, step.moved_to_domain) == ("nodes/own", "")
 
 
-async def test_resumed_attention_watch_leaks_no_hidden_item(top: Controller) -> None:
-    await foreign_item(top)
+async def test_resumed_attention_watch_leaks_no_hidden_item(root: Controller) -> None:
+    await foreign_item(root)
     request = attention_pb2.WatchAttentionItemsRequest()
-    first = top.stub.WatchAttentionItems(request, **ALICE)
+    first = root.stub.WatchAttentionItems(request, **ALICE)
     request = type(request)(resume_token=(await until_bookmark(first))[-1].resume_token)
     first.cancel()
-    await set_health(top, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
-    watch = top.stub.WatchAttentionItems(request, **ALICE)
+    await set_health(root, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+    watch = root.stub.WatchAttentionItems(request, **ALICE)
     assert not any(step.deleted for step in await until_bookmark(watch))
     watch.cancel()
 
@@ -259,12 +259,12 @@ async def test_resumed_conflict_watch_leaks_no_hidden_conflict(tmp_path: Path) -
         await watch.aclose()
 
 
-async def test_command_list_leaks_no_delivery_to_a_hidden_node(top: Controller) -> None:
+async def test_command_list_leaks_no_delivery_to_a_hidden_node(root: Controller) -> None:
     both = command_pb2.IssueCommandRequest(targets={"nodes": ["own", "foreign"]}, action={"restart": {}})
-    await top.stub.IssueCommand(both, **ADMIN)
+    await root.stub.IssueCommand(both, **ADMIN)
     for node, count in (("own", 1), ("foreign", 0)):
         request = command_pb2.ListCommandsRequest(domain=OURS, node=node)
-        assert len((await top.stub.ListCommands(request, **ALICE)).commands) == count
+        assert len((await root.stub.ListCommands(request, **ALICE)).commands) == count
 
 
 async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Path) -> None:

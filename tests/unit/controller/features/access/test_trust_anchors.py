@@ -29,7 +29,7 @@ ROOT = "global"
 PLANS = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
 
 
-class Top:
+class RootHarness:
     """A running root controller, and its configured CA files."""
 
     def __init__(self, federation: LocalFederation, replica: Replica) -> None:
@@ -63,39 +63,39 @@ def serials(*authorities: IssuingCa) -> list[str]:
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Top]:
+async def root(tmp_path: Path) -> AsyncIterator[RootHarness]:
     federation = LocalFederation(tmp_path, PLANS, setup=Setup.OFFLINE_CA)
     federation.lay_out()
     async with run_replica(load_config(federation.config_path(ROOT))) as replica:
-        found = Top(federation, replica)
+        found = RootHarness(federation, replica)
         await until(lambda: found.statements() == len(PLANS), "what the files say at the start")
         yield found
 
 
-async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
-    before, count = top.known(ROOT), top.statements()
-    file, state = CaFile(ROOT, top.certificates.authority_file(ROOT)), top.replica.state
-    assert before == serials(top.authority(ROOT))
-    assert not list(find_ca_mismatches(top.replica.config, state))
-    top.keep(ROOT, top.foreign(), top.authority(ROOT))
-    await publish_root_ca_if_missing(top.replica, top.replica.journal())
-    settings = [mismatch.setting for mismatch in find_ca_mismatches(top.replica.config, state)]
+async def test_an_edited_file_changes_nothing_and_is_reported(root: RootHarness) -> None:
+    before, count = root.known(ROOT), root.statements()
+    file, state = CaFile(ROOT, root.certificates.authority_file(ROOT)), root.replica.state
+    assert before == serials(root.authority(ROOT))
+    assert not list(find_ca_mismatches(root.replica.config, state))
+    root.keep(ROOT, root.foreign(), root.authority(ROOT))
+    await publish_root_ca_if_missing(root.replica, root.replica.journal())
+    settings = [mismatch.setting for mismatch in find_ca_mismatches(root.replica.config, state)]
     assert settings == ["trust.certificate_authority"]
     file.path.unlink()
-    await publish_root_ca_if_missing(top.replica, top.replica.journal())
-    assert (top.known(ROOT), top.statements()) == (before, count)
+    await publish_root_ca_if_missing(root.replica, root.replica.journal())
+    assert (root.known(ROOT), root.statements()) == (before, count)
 
 
-async def test_unusable_ca_file_is_rejected_with_its_path(top: Top) -> None:
-    file = CaFile(ROOT, top.certificates.authority_file(ROOT))
-    zone = create_child_ca(top.authority(ROOT), "zone", top.now)
-    many = [top.authority(ROOT)] * (MAX_CAS + 1)
+async def test_unusable_ca_file_is_rejected_with_its_path(root: RootHarness) -> None:
+    file = CaFile(ROOT, root.certificates.authority_file(ROOT))
+    zone = create_child_ca(root.authority(ROOT), "zone", root.now)
+    many = [root.authority(ROOT)] * (MAX_CAS + 1)
     for expected_text, pem in (
         ("invalid PEM certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
         ("expected 1 to 4", to_pem([zone.certificate])),
         ("expected 1 to 4", to_pem(authority.certificate for authority in many)),
-        ("root", to_pem(top.foreign().intermediates)),
+        ("root", to_pem(root.foreign().intermediates)),
     ):
         write_file(file.path, pem, private=False)
         with pytest.raises(ConfigError, match=f"{file.path.name}.*{expected_text}"):
-            read_ca_file(file, top.replica.credentials)
+            read_ca_file(file, root.replica.credentials)

@@ -30,7 +30,7 @@ def message_of(item: QueueItem) -> attention_pb2.AttentionItem:
     )
 
 
-class Told:
+class AlertHarness:
     """An attention queue with one alert receiver."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Told:
 
 
 def test_alert_is_sent_when_an_item_starts_escalates_and_ends() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1)
     messages.settle()
     assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n1")]
@@ -96,7 +96,7 @@ def test_alert_is_sent_when_an_item_starts_escalates_and_ends() -> None:
 
 
 def test_short_lived_item_sends_no_alert() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1)
     messages.look()
     messages.now_s += DELAY_S - 1
@@ -109,7 +109,7 @@ def test_short_lived_item_sends_no_alert() -> None:
 
 
 def test_restart_neither_repeats_alerts_nor_misses_resolutions() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1, 2)
     messages.settle()
     assert len(messages.sent()) == 2
@@ -126,7 +126,7 @@ def test_restart_neither_repeats_alerts_nor_misses_resolutions() -> None:
 
 
 def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1)
     messages.settle()
     message = messages.announced.next_message()
@@ -136,7 +136,7 @@ def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
 
 
 def test_nodes_share_one_alert_until_the_last_one_recovers() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1, 2, 3, 4)
     messages.settle()
     assert messages.sent() == [(WebhookEventType.STARTED, f"domains/{DOMAIN}")]
@@ -156,7 +156,7 @@ def test_nodes_share_one_alert_until_the_last_one_recovers() -> None:
 
 
 def test_item_that_ends_before_delivery_sends_no_alert() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1, 2)
     messages.settle()
     tried = messages.announced.next_message()  # It may have arrived.
@@ -171,7 +171,7 @@ def test_item_that_ends_before_delivery_sends_no_alert() -> None:
 
 
 def test_a_postponed_message_lets_other_items_go_first() -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1, 2)
     messages.settle()
     first = messages.announced.next_message()
@@ -189,7 +189,7 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
 
 
 def test_new_alert_is_deferred_while_the_record_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    messages = Told()
+    messages = AlertHarness()
     messages.put(1)
     messages.settle()
     monkeypatch.setattr(announcements, "MAX_RECORD_BYTES", 10)

@@ -38,9 +38,9 @@ def test_affected_and_lost_vertices_match_a_naive_model(edges: set[Edge]) -> Non
     assert {impact.vertex for impact in found if impact.lost} == naive_lost(edges, "a")
     assert [(e.distance, e.vertex) for e in found] == sorted((e.distance, e.vertex) for e in found)
     by_name = {impact.vertex: impact.distance for impact in found} | {"a": 0}
-    for each in found:
-        assert by_name[each.via] == each.distance - 1
-        assert Edge(each.vertex, each.via, edge("a", "b").type) in edges
+    for affected in found:
+        assert by_name[affected.via] == affected.distance - 1
+        assert Edge(affected.vertex, affected.via, edge("a", "b").type) in edges
 
 
 def test_mutually_dependent_vertices_are_affected_but_not_lost() -> None:

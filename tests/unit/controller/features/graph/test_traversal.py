@@ -15,11 +15,11 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
     distances = {root: 0}
     for step in range(1, depth + 1):
         for vertex in [v for v, d in distances.items() if d == step - 1]:
-            for edge in edges:
-                if edge.start == vertex:
-                    distances.setdefault(edge.end, step)
-                elif edge.end == vertex and not directed:
-                    distances.setdefault(edge.start, step)
+            for graph_edge in edges:
+                if graph_edge.start == vertex:
+                    distances.setdefault(graph_edge.end, step)
+                elif graph_edge.end == vertex and not directed:
+                    distances.setdefault(graph_edge.start, step)
     return distances
 
 
@@ -34,8 +34,8 @@ def test_traversal_matches_a_naive_search(edges: set[Edge], depth: int, directed
     assert len(listed_edges) == len(set(listed_edges))
     assert set(listed_edges) == {e for e in edges if e.start in inner or (e.end in inner and not directed)}
     for place, edges_ in enumerate(found.edges):
-        for edge in edges_:
-            assert place == max(found.vertices.index(edge.start), found.vertices.index(edge.end))
+        for graph_edge in edges_:
+            assert place == max(found.vertices.index(graph_edge.start), found.vertices.index(graph_edge.end))
     assert not found.truncated
 
 

@@ -129,11 +129,11 @@ async def test_local_node_events_appear_only_in_history(upgraded: Controller) ->
     assert upgraded.replica.nodes.freshness().pending == 0
     now = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     assert (now.etag, now.update_time) == (before.etag, before.update_time)
-    told_by_node = await events(upgraded, aspects=["local_event"])
-    assert [e.document["severity"] for e in told_by_node] == [
+    local_events = await events(upgraded, aspects=["local_event"])
+    assert [e.document["severity"] for e in local_events] == [
         "EVENT_SEVERITY_INFO", "EVENT_SEVERITY_ERROR", "EVENT_SEVERITY_INFO",
     ]  # fmt: skip
-    assert {e.status for e in told_by_node} == {history_pb2.EVENT_STATUS_UNSPECIFIED}
+    assert {e.status for e in local_events} == {history_pb2.EVENT_STATUS_UNSPECIFIED}
     severe = await events(upgraded, min_severity=ERROR)
     assert [e.aspect for e in severe].count("local_event") == 1
     assert len(severe) == len(await events(upgraded)) - 2

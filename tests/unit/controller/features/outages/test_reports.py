@@ -122,7 +122,7 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         } == {(False, "user:root", "1", "2"), (True, "user:root", "1", "3")}
         after = report.consequences
         assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
-        assert [each.name for each in after.undelivered_commands] == [issued.name]
+        assert [undelivered.name for undelivered in after.undelivered_commands] == [issued.name]
         assert not after.unconfirmed_resources
     await fleet.change(ZONE, "4")
     await fleet.as_root(ZONE, "CancelCommand", name=issued.name)

@@ -30,7 +30,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
 
 
 @pytest.fixture
-async def top(federation: UnlinkedFederation) -> Controller:
+async def root(federation: UnlinkedFederation) -> Controller:
     return await federation.start_root()
 
 
@@ -53,9 +53,9 @@ def view(**fields: Any) -> PeerView:
 
 
 async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshness(
-    federation: UnlinkedFederation, top: Controller
+    federation: UnlinkedFederation, root: Controller
 ) -> None:
-    region = await federation.start_below(top, "region-a-control", "region-a")
+    region = await federation.start_below(root, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     for node in ("n1", "n2"):
         at = f"nodes/{node}"
@@ -65,10 +65,10 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
     gone = Key("edge-zone-a1", "nodes/n2", EXISTENCE)
     await zone.write(gone, facts_pb2.Existence(exists=False))
     await region.receive_from(zone)
-    await top.receive_from(region)
+    await root.receive_from(region)
 
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    found = (await top.api.list_domains(request, as_caller())).domains
+    found = (await root.api.list_domains(request, as_caller())).domains
 
     assert [d.id for d in found] == ["global", "region-a", "edge-zone-a1"]
     assert [d.parent for d in found] == ["", "global", "region-a"]
@@ -78,32 +78,32 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
 
 
 async def test_streams_report_received_and_applied_positions_and_blockers(
-    federation: UnlinkedFederation, top: Controller
+    federation: UnlinkedFederation, root: Controller
 ) -> None:
-    region = await federation.start_below(top, "region-a-control", "region-a")
+    region = await federation.start_below(root, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
     for commit in await zone.replica.read_commits(0, 1 << 20):
         for run in commit.runs:
             if run.stream.controller == zone.name:
-                await top.submit(lambda p, run=run: p.receive("region-a-control", run))  # type: ignore[misc]
+                await root.submit(lambda p, run=run: p.receive("region-a-control", run))  # type: ignore[misc]
 
-    reply = await top.api.list_streams(controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller())
+    reply = await root.api.list_streams(controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller())
 
     [waiting] = [
         s for s in reply.streams if s.stream.controller == zone.name and s.stream.lane == stream_pb2.LANE_CONTROL
     ]
     assert (waiting.received, waiting.applied) == (1, 0)
     assert waiting.pending_reason == "KEY_UNKNOWN"
-    everything = await top.api.list_streams(controller_pb2.ListStreamsRequest(), as_caller())
+    everything = await root.api.list_streams(controller_pb2.ListStreamsRequest(), as_caller())
     own = next(s for s in everything.streams if s.stream.controller == "global-control")
     assert own.applied == own.received > 0
     assert own.pending_reason == ""
 
 
-async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None:
+async def test_peers_are_shown_with_state_debt_and_skew(root: Controller) -> None:
     behind = SyncDebt(9_000, 12, {"config": 3, "message": 9}, 4.0, 3_000)
-    top.scripted.views = [
+    root.scripted.views = [
         view(),
         view(role=PeerRole.CHILD, controller="region-a-control", debt=behind),
         view(role=PeerRole.CHILD, controller="b", phase=SyncPhase.COMPARING),
@@ -118,7 +118,7 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None
             next_attempt_ms=7_000,
         ),
     ]
-    reply = await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
+    reply = await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     level, late, handshake, cut = reply.peers
     assert level.state == controller_pb2.PEER_STATE_LIVE
     assert level.role == controller_pb2.PEER_ROLE_PARENT
@@ -136,11 +136,11 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None
 
 
 async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
-    federation: UnlinkedFederation, top: Controller
+    federation: UnlinkedFederation, root: Controller
 ) -> None:
-    zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
+    zone = await federation.start_below(root, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
-    manifest = Manifest(audience=top.name, create_time={"seconds": 5})
+    manifest = Manifest(audience=root.name, create_time={"seconds": 5})
     zone.host.get(BundleMethods).ledger.record_export(manifest)
     zone.scripted.views = [view(phase=SyncPhase.CLOSED, debt=None)]
     reply = await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
@@ -151,32 +151,34 @@ async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
 
 
 async def test_status_reports_leader_fencing_token_and_log_head(
-    federation: UnlinkedFederation, top: Controller
+    federation: UnlinkedFederation, root: Controller
 ) -> None:
-    agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
+    agents = [ScriptedAgent(root, node) for node in ("n1", "n2", "n3")]
     for agent in agents:
-        await top.create_node(agent.node)
+        await root.create_node(agent.node)
         await agent.handshake()
-    await top.clock.advance(seconds=1)
-    status = await top.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
-    head = await top.replica.log.head()
+    await root.clock.advance(seconds=1)
+    status = await root.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
+    head = await root.replica.log.head()
     assert (status.controller, status.domain, status.replica) == ("global-control", "global", "r1")
     assert status.leader
     assert status.leader_address.startswith("r1@")
-    assert status.fencing_token == top.replica.journal().fencing_token
-    assert status.next_offset == status.applied_offset == top.state.next_offset
+    assert status.fencing_token == root.replica.journal().fencing_token
+    assert status.next_offset == status.applied_offset == root.state.next_offset
     assert status.head_hash == head.hash.hex()
     assert status.connected_nodes == 3
     assert status.version
     assert list(status.retained_history) == [controller_pb2.RetainedHistory(reports_days=30, state_days=400)]
     assert not status.HasField("sync")
-    child = await federation.start_below(top, "region-a-control", "region-a")
+    child = await federation.start_below(root, "region-a-control", "region-a")
     status = await child.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     assert status.HasField("sync")
 
 
-async def test_sync_now_reports_each_step_and_finishes_in_sync(federation: UnlinkedFederation, top: Controller) -> None:
-    child = await federation.start_below(top, "region-a-control", "region-a")
+async def test_sync_now_reports_each_step_and_finishes_in_sync(
+    federation: UnlinkedFederation, root: Controller
+) -> None:
+    child = await federation.start_below(root, "region-a-control", "region-a")
     child.scripted.views = [view(phase=SyncPhase.HANDSHAKE, debt=None), view()]
     steps = [step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())]
     assert [s.in_sync for s in steps] == [False, False, True]
@@ -184,16 +186,16 @@ async def test_sync_now_reports_each_step_and_finishes_in_sync(federation: Unlin
     assert steps[1].parent.state == controller_pb2.PEER_STATE_LIVE
 
 
-async def test_sync_now_is_rejected_at_the_root_and_with_an_invalid_timeout(top: Controller) -> None:
+async def test_sync_now_is_rejected_at_the_root_and_with_an_invalid_timeout(root: Controller) -> None:
     with pytest.raises(WrongState, match="no parent"):
-        await anext(aiter(top.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())))
+        await anext(aiter(root.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())))
     request = controller_pb2.SyncNowRequest(timeout=duration_pb2.Duration(seconds=-1))
     with pytest.raises(InvalidWrite, match="timeout"):
-        await anext(aiter(top.api.sync_now(request, as_caller())))
+        await anext(aiter(root.api.sync_now(request, as_caller())))
 
 
-async def test_replay_has_no_eta_while_the_link_is_down(top: Controller) -> None:
+async def test_replay_has_no_eta_while_the_link_is_down(root: Controller) -> None:
     behind = SyncDebt(9_000, 12, {"message": 12}, 4.0, 3_000)
-    top.scripted.views = [view(phase=SyncPhase.CLOSED, debt=behind)]
-    (cut,) = (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
+    root.scripted.views = [view(phase=SyncPhase.CLOSED, debt=behind)]
+    (cut,) = (await root.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
     assert (cut.lag.backlog.messages, cut.lag.HasField("replay_eta")) == (12, False)

@@ -28,7 +28,7 @@ def records(place: Any, action: str) -> list[Any]:
     return [record for record in every if record.action == action]
 
 
-def is_told(place: Any, action: str, times: int) -> bool:
+def is_reported(place: Any, action: str, times: int) -> bool:
     return len(records(place, action)) >= times
 
 
@@ -65,8 +65,8 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
             place, expected = (SimpleNamespace(replica=replica), 0 if mode == "enforce" else leaderships)
             authorities = partial(records, place, "certificate_authority.published")
             await until(authorities, "the CA")
-            told_often = partial(is_told, place, "access.not_enforced", expected)
-            await until(told_often, "word of each leadership")
+            is_audited = partial(is_reported, place, "access.not_enforced", expected)
+            await until(is_audited, "word of each leadership")
             warnings, stated = records(place, "access.not_enforced"), authorities()
         assert len(warnings) == expected
         [ca] = stated

@@ -25,13 +25,13 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
 
 
 @pytest.fixture
-async def top(federation: UnlinkedFederation) -> Controller:
+async def root(federation: UnlinkedFederation) -> Controller:
     return await federation.start_root()
 
 
 @pytest.fixture
-async def zone(federation: UnlinkedFederation, top: Controller) -> Controller:
-    return await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
+async def zone(federation: UnlinkedFederation, root: Controller) -> Controller:
+    return await federation.start_below(root, "edge-zone-a1-control", "edge-zone-a1")
 
 
 async def take_over(root: Controller) -> None:
@@ -49,80 +49,80 @@ async def write_policy(at: Controller, version: str, later_ms: int = 0) -> None:
 
 
 async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_successor(
-    top: Controller, zone: Controller
+    root: Controller, zone: Controller
 ) -> None:
-    await take_over(top)
+    await take_over(root)
     for number in range(3):
         await write_policy(zone, f"late-{number}", later_ms=100)
-    await top.receive_from(zone)
+    await root.receive_from(zone)
     # Each batch is one commit here, and the suppressed count may be flushed between any two.
-    await until(lambda: sum(r.suppressed_count for r in top.audited("superseded.write")) == 3, "all")
-    await zone.receive_from(top)
+    await until(lambda: sum(r.suppressed_count for r in root.audited("superseded.write")) == 3, "all")
+    await zone.receive_from(root)
     records = zone.audited("superseded.write")
     assert sum(record.suppressed_count for record in records) == 3
     for record in records:
-        assert record.principal == f"controller:{top.name}"
+        assert record.principal == f"controller:{root.name}"
         assert record.outcome == audit_pb2.AUDIT_OUTCOME_OBSERVED
         assert record.details["controller"] == zone.name
         assert record.resource == "domains/edge-zone-a1"
 
 
-async def test_pending_audit_entries_are_written_once_after_a_restart(top: Controller, zone: Controller) -> None:
-    await take_over(top)
+async def test_pending_audit_entries_are_written_once_after_a_restart(root: Controller, zone: Controller) -> None:
+    await take_over(root)
     await write_policy(zone, "late", later_ms=100)
-    await top.receive_from(zone)
-    await top.stop()
-    await top.start()
-    await until(lambda: top.audited("superseded.write"), "the audit")
-    await top.stop()
-    await top.start()
+    await root.receive_from(zone)
+    await root.stop()
+    await root.start()
+    await until(lambda: root.audited("superseded.write"), "the audit")
+    await root.stop()
+    await root.start()
     conflict_free = Key("edge-zone-a1", "policies/other", aspects.POLICY)
-    await top.write(conflict_free, policy_pb2.PolicySpec())
-    assert sum(r.suppressed_count for r in top.audited("superseded.write")) == 1
+    await root.write(conflict_free, policy_pb2.PolicySpec())
+    assert sum(r.suppressed_count for r in root.audited("superseded.write")) == 1
 
 
-async def test_a_quarantined_run_is_audited_with_its_reason(top: Controller, zone: Controller) -> None:
+async def test_a_quarantined_run_is_audited_with_its_reason(root: Controller, zone: Controller) -> None:
     await write_policy(zone, "true")
     offset = zone.state.next_offset - 1
     [commit] = await zone.replica.read_commits(offset, 1)
     forged = event_pb2.Run()
     forged.CopyFrom(commit.runs[0])
     forged.seal.signature = bytes(64)
-    await top.submit(lambda p: p.receive(zone.name, forged))
-    [record] = await until(lambda: top.audited("run.quarantined"), "the audit")
+    await root.submit(lambda p: p.receive(zone.name, forged))
+    [record] = await until(lambda: root.audited("run.quarantined"), "the audit")
     assert record.reason == "SEAL_INVALID"
     assert record.source == f"controller:{zone.name}"
     stream = StreamId("edge-zone-a1", Origin(zone.name, "1"), Lane.CONTROL)
-    assert top.state.received(stream) == 0
+    assert root.state.received(stream) == 0
 
 
 async def test_a_conflict_found_after_a_restart_is_still_recorded(
-    federation: UnlinkedFederation, top: Controller, zone: Controller
+    federation: UnlinkedFederation, root: Controller, zone: Controller
 ) -> None:
-    await write_policy(top, "from-above")
+    await write_policy(root, "from-above")
     await write_policy(zone, "from-zone")
-    await top.receive_from(zone)
-    [conflict_id] = top.state.conflicts.unrecorded
+    await root.receive_from(zone)
+    [conflict_id] = root.state.conflicts.unrecorded
     await zone.stop()
     await zone.start()
-    await zone.receive_from(top)
+    await zone.receive_from(root)
     await until(lambda: conflict_id in zone.state.conflicts.recorded, "the record")
-    assert conflict_id not in top.state.conflicts.recorded
-    await top.receive_from(zone)
-    assert conflict_id in top.state.conflicts.recorded
-    assert not top.state.conflicts.unrecorded
+    assert conflict_id not in root.state.conflicts.recorded
+    await root.receive_from(zone)
+    assert conflict_id in root.state.conflicts.recorded
+    assert not root.state.conflicts.unrecorded
 
 
-async def test_master_stops_recording_conflicts_during_a_transfer(top: Controller, zone: Controller) -> None:
-    request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)
+async def test_master_stops_recording_conflicts_during_a_transfer(root: Controller, zone: Controller) -> None:
+    request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=root.name)
     # The zone receives run by run, so the transfer must be there before the conflict is.
-    await top.api.transfer_authority(request, as_caller())
-    await write_policy(top, "from-above")
+    await root.api.transfer_authority(request, as_caller())
+    await write_policy(root, "from-above")
     await write_policy(zone, "from-zone")
-    await zone.receive_from(top)
+    await zone.receive_from(root)
     await until(lambda: zone.audited("authority.released"), "the release")
     assert not zone.state.conflicts.recorded
-    await top.receive_from(zone)
-    await until(lambda: top.state.conflicts.recorded, "the record by the new master")
-    [(key, write)] = top.state.conflicts.recorded.values()
-    assert (key, write.origin.controller) == (POLICY, top.name)
+    await root.receive_from(zone)
+    await until(lambda: root.state.conflicts.recorded, "the record by the new master")
+    [(key, write)] = root.state.conflicts.recorded.values()
+    assert (key, write.origin.controller) == (POLICY, root.name)

@@ -64,7 +64,7 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
             site.used += began
             if site in zones:
                 updating[site.name] += began
-            messages += told_by(site)
+            messages += ledger_deliveries(site)
         elif what < 0.75 and site in zones and site.used and updating[site.name]:
             site.used -= 1
             updating[site.name] -= 1
@@ -85,7 +85,7 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
     return False
 
 
-def told_by(site: SimulatedController) -> list[Callable[[], None]]:
+def ledger_deliveries(site: SimulatedController) -> list[Callable[[], None]]:
     """Returns callbacks that deliver a controller's current ledger to its neighbours at any later time."""
     ledger, holder, missing = site.ledger, site.holder, site.missing
 

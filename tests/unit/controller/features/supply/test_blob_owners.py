@@ -39,12 +39,12 @@ DIGEST = sha256_digest(DOCUMENT)
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The foreign node has reported the document."""
-    async with serve_sibling_domains(tmp_path) as place:
-        await place.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
-        await name_document(place, THEIRS, "foreign")
-        yield place
+    async with serve_sibling_domains(tmp_path) as controller:
+        await controller.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
+        await name_document(controller, THEIRS, "foreign")
+        yield controller
 
 
 async def name_document(controller: Controller, domain: str, node: str) -> None:
@@ -75,56 +75,56 @@ async def exposure_once_read(controller: Controller, domain: str, field: str) ->
             await asyncio.sleep(0.01)
 
 
-async def test_another_domains_blob_appears_not_to_exist(top: Controller) -> None:
-    assert await download(top, ADMIN) == DOCUMENT
+async def test_another_domains_blob_appears_not_to_exist(root: Controller) -> None:
+    assert await download(root, ADMIN) == DOCUMENT
     other = sha256_digest(b"nobody has this")
-    code, _, text = await expect_rpc_error(download(top, ALICE))
+    code, _, text = await expect_rpc_error(download(root, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
-    assert text.replace(DIGEST, other) == (await expect_rpc_error(download(top, ALICE, other)))[2]
+    assert text.replace(DIGEST, other) == (await expect_rpc_error(download(root, ALICE, other)))[2]
 
 
-async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(top: Controller) -> None:
-    await exposure_once_read(top, THEIRS, "affected")
-    await name_document(top, OURS, "own")
-    code, _, _ = await expect_rpc_error(download(top, ALICE))
+async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(root: Controller) -> None:
+    await exposure_once_read(root, THEIRS, "affected")
+    await name_document(root, OURS, "own")
+    code, _, _ = await expect_rpc_error(download(root, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
-    await exposure_once_read(top, OURS, "unknown_not_read")
+    await exposure_once_read(root, OURS, "unknown_not_read")
 
-    await top.host.blobs.put(DIGEST, DOCUMENT, OURS)
-    assert await download(top, ALICE) == DOCUMENT
-    await exposure_once_read(top, OURS, "affected")
-
-
-async def test_the_blobs_of_a_node_move_with_it(top: Controller) -> None:
-    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/foreign", domain=OURS), **ADMIN)
-    assert await download(top, ALICE) == DOCUMENT
+    await root.host.blobs.put(DIGEST, DOCUMENT, OURS)
+    assert await download(root, ALICE) == DOCUMENT
+    await exposure_once_read(root, OURS, "affected")
 
 
-async def test_artifact_cannot_be_verified_with_another_domains_sbom(top: Controller) -> None:
+async def test_the_blobs_of_a_node_move_with_it(root: Controller) -> None:
+    await root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/foreign", domain=OURS), **ADMIN)
+    assert await download(root, ALICE) == DOCUMENT
+
+
+async def test_artifact_cannot_be_verified_with_another_domains_sbom(root: Controller) -> None:
     async def findings(artifact: str) -> set[str]:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component="c", version=artifact, digest=DIGEST, sbom=sbom
         )
         request = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id=artifact, spec=spec)
-        verdict = (await top.stub.CreateArtifact(request, **ALICE)).artifact.verdict
+        verdict = (await root.stub.CreateArtifact(request, **ALICE)).artifact.verdict
         return {finding.reason for finding in verdict.findings}
 
-    sbom = await upload(top, ADMIN, THEIRS)
+    sbom = await upload(root, ADMIN, THEIRS)
     assert "SBOM_NOT_STORED" in await findings("named")
-    code, _, _ = await expect_rpc_error(download(top, ALICE))
+    code, _, _ = await expect_rpc_error(download(root, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
 
-    await upload(top, ALICE, OURS)
+    await upload(root, ALICE, OURS)
     assert "SBOM_NOT_STORED" not in await findings("uploaded")
-    assert await download(top, ALICE) == DOCUMENT
+    assert await download(root, ALICE) == DOCUMENT
 
 
 @pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
-async def test_operator_cannot_upload_for_other_domains(top: Controller, domain: str) -> None:
+async def test_operator_cannot_upload_for_other_domains(root: Controller, domain: str) -> None:
     document = cyclonedx_sbom(4)
-    code, _, _ = await expect_rpc_error(upload(top, ALICE, domain, document))
+    code, _, _ = await expect_rpc_error(upload(root, ALICE, domain, document))
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert await top.host.blobs.missing([sha256_digest(document)])
+    assert await root.host.blobs.missing([sha256_digest(document)])
 
 
 async def test_operator_cannot_upload_to_an_upstream_controller(tmp_path: Path) -> None:

@@ -34,9 +34,9 @@ DIGEST = sha256_digest(CONTENT)
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serve_sibling_domains(tmp_path) as place:
-        yield place
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with serve_sibling_domains(tmp_path) as controller:
+        yield controller
 
 
 async def upload(controller: Controller, domain: str = "") -> None:
@@ -64,31 +64,31 @@ async def gets(controller: Controller, domain: str, kind: str = "node") -> bool:
 
 
 @pytest.mark.parametrize("kind", ["node", "relay", "controller"])
-async def test_machines_cannot_download_a_sibling_domains_payload(top: Controller, kind: str) -> None:
-    await upload(top)
-    await declare(top, ADMIN, THEIRS)
-    assert await gets(top, THEIRS, kind)
-    assert not await gets(top, OURS, kind)
+async def test_machines_cannot_download_a_sibling_domains_payload(root: Controller, kind: str) -> None:
+    await upload(root)
+    await declare(root, ADMIN, THEIRS)
+    assert await gets(root, THEIRS, kind)
+    assert not await gets(root, OURS, kind)
 
 
-async def test_uploading_grants_access_but_declaring_an_artifact_does_not(top: Controller) -> None:
-    await upload(top, THEIRS)
-    artifact = await declare(top, ALICE, OURS)
-    assert not await gets(top, OURS)
+async def test_uploading_grants_access_but_declaring_an_artifact_does_not(root: Controller) -> None:
+    await upload(root, THEIRS)
+    artifact = await declare(root, ALICE, OURS)
+    assert not await gets(root, OURS)
     artifact.spec.labels["seen"] = "yes"
-    await top.stub.UpdateArtifact(artifact_pb2.UpdateArtifactRequest(artifact=artifact), **ADMIN)
-    assert not await gets(top, OURS)
-    await upload(top, OURS)
-    assert await gets(top, OURS)
+    await root.stub.UpdateArtifact(artifact_pb2.UpdateArtifactRequest(artifact=artifact), **ADMIN)
+    assert not await gets(root, OURS)
+    await upload(root, OURS)
+    assert await gets(root, OURS)
 
 
-async def test_upstream_artifact_grants_access_while_it_exists(top: Controller) -> None:
-    await upload(top)
-    assert not await gets(top, OURS)
-    artifact = await declare(top, ADMIN, "global")
-    assert await gets(top, OURS)
-    await top.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=artifact.name), **ADMIN)
-    assert not await gets(top, OURS)
+async def test_upstream_artifact_grants_access_while_it_exists(root: Controller) -> None:
+    await upload(root)
+    assert not await gets(root, OURS)
+    artifact = await declare(root, ADMIN, "global")
+    assert await gets(root, OURS)
+    await root.stub.DeleteArtifact(artifact_pb2.DeleteArtifactRequest(name=artifact.name), **ADMIN)
+    assert not await gets(root, OURS)
 
 
 async def test_region_forwards_a_payload_only_to_its_owners(tmp_path: Path) -> None:

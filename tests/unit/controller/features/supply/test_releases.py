@@ -40,7 +40,7 @@ V2 = node_pb2.DesiredState(components=app("2.0"))
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The zones "za" and "zb" have a node each, with their name, that runs the component "app"."""
     async with serve_root(tmp_path) as controller:
         for zone in ("za", "zb"):
@@ -136,45 +136,45 @@ async def why(call: Any) -> str:
     return (await expect_rpc_error(call))[2]
 
 
-async def test_no_write_can_change_the_content_of_a_version(top: Controller) -> None:
-    await create(top, "global/app", release(A))
+async def test_no_write_can_change_the_content_of_a_version(root: Controller) -> None:
+    await create(root, "global/app", release(A))
     for name in ("global/a", "za/app"):
-        assert FOR_EVER in await why(create(top, name, release(B)))
-    assert FOR_EVER in await why(create(top, "global/joined", release(B, version="app-2.0")))
+        assert FOR_EVER in await why(create(root, name, release(B)))
+    assert FOR_EVER in await why(create(root, "global/joined", release(B, version="app-2.0")))
     for changed in (release(B), release(A, version="2.1"), release(A, component="other")):
-        assert "are immutable; create a new artifact" in await why(edit(top, "global/app", changed))
-    await edit(top, "global/app", release(A, labels={"tested": "yes"}))
-    await delete(top, "global/app")
-    await create(top, "global/app", release(B, version="3.0"))
-    assert FOR_EVER in await why(create(top, "global/again", release(B)))
-    await create(top, "global/again", release(A))
+        assert "are immutable; create a new artifact" in await why(edit(root, "global/app", changed))
+    await edit(root, "global/app", release(A, labels={"tested": "yes"}))
+    await delete(root, "global/app")
+    await create(root, "global/app", release(B, version="3.0"))
+    assert FOR_EVER in await why(create(root, "global/again", release(B)))
+    await create(root, "global/again", release(A))
 
 
-async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismatches(top: Controller) -> None:
+async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismatches(root: Controller) -> None:
     for zone, digest in (("za", A), ("zb", B)):
-        await create(top, f"{zone}/app", release(digest))
-        await policy(top, zone)
-    assert (resolve_app(top, "za").payload_digest, resolve_app(top, "zb").payload_digest) == (A, B)
+        await create(root, f"{zone}/app", release(digest))
+        await policy(root, zone)
+    assert (resolve_app(root, "za").payload_digest, resolve_app(root, "zb").payload_digest) == (A, B)
 
-    await create(top, "global/app", release(B))
-    assert (resolve_app(top, "za").payload_digest, resolve_app(top, "zb").payload_digest) == ("", B)
-    assert "domains/za/artifacts/app" in await held_back(top, "za") == resolve_app(top, "za").release.rejection
-    listed = (await top.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
+    await create(root, "global/app", release(B))
+    assert (resolve_app(root, "za").payload_digest, resolve_app(root, "zb").payload_digest) == ("", B)
+    assert "domains/za/artifacts/app" in await held_back(root, "za") == resolve_app(root, "za").release.rejection
+    listed = (await root.stub.ListArtifacts(artifact_pb2.ListArtifactsRequest())).artifacts
     assert [entry.domain for entry in listed if entry.held_back] == ["za"]
 
-    await attention_for(top, "za/artifacts/app")
+    await attention_for(root, "za/artifacts/app")
 
-    await delete(top, "za/app", force=True)
-    assert (resolve_app(top, "za").payload_digest, await held_back(top, "za")) == (B, "")
-    await attention_for(top)
+    await delete(root, "za/app", force=True)
+    assert (resolve_app(root, "za").payload_digest, await held_back(root, "za")) == (B, "")
+    await attention_for(root)
 
 
-async def test_upstream_declaration_never_resolves_to_zone_content(top: Controller) -> None:
-    await create(top, "za/app", release(A))
-    await policy(top, "global")
-    assert (resolve_app(top, "za").target_version, resolve_app(top, "za").payload_digest) == ("2.0", "")
-    await create(top, "global/app", release(B))
-    assert resolve_app(top, "za").payload_digest == B
+async def test_upstream_declaration_never_resolves_to_zone_content(root: Controller) -> None:
+    await create(root, "za/app", release(A))
+    await policy(root, "global")
+    assert (resolve_app(root, "za").target_version, resolve_app(root, "za").payload_digest) == ("2.0", "")
+    await create(root, "global/app", release(B))
+    assert resolve_app(root, "za").payload_digest == B
 
 
 @pytest.mark.parametrize("other_id", ["app", "a"])
@@ -212,56 +212,56 @@ async def test_all_controllers_choose_the_same_of_two_concurrent_releases(tmp_pa
         assert [resolve_app(controller, "za").payload_digest for controller in (root, zone)] == [A, A]
 
 
-async def test_first_reported_model_is_used_unless_one_is_registered(top: Controller) -> None:
-    await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
-    await policy(top, "global")
+async def test_first_reported_model_is_used_unless_one_is_registered(root: Controller) -> None:
+    await create(root, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
+    await policy(root, "global")
     inventory = INVENTORY.message(architecture="aarch64", first_hardware={"model": "gw-100"})
     for node, registered, digest in (("gw", "", C), ("pi", "pi-5", B)):
-        await add_node(top, "za", node, registered)
-        await machine(top, node, "aarch64")
-        await top.write(Key("za", f"nodes/{node}", INVENTORY), inventory)
-        assert resolve_app(top, node, "za").payload_digest == digest
+        await add_node(root, "za", node, registered)
+        await machine(root, node, "aarch64")
+        await root.write(Key("za", f"nodes/{node}", INVENTORY), inventory)
+        assert resolve_app(root, node, "za").payload_digest == digest
 
 
-async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(top: Controller) -> None:
-    await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
-    await policy(top, "global")
-    await add_node(top, "za", "gw", "")
-    await machine(top, "gw", "aarch64")
+async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(root: Controller) -> None:
+    await create(root, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
+    await policy(root, "global")
+    await add_node(root, "za", "gw", "")
+    await machine(root, "gw", "aarch64")
     first = {"serial": "old", "model": "gw-100"}
     inventory = INVENTORY.message(architecture="aarch64", first_hardware=first)
-    await top.write(Key("za", "nodes/gw", INVENTORY), inventory)
+    await root.write(Key("za", "nodes/gw", INVENTORY), inventory)
     for serial, digest in (("old", C), ("none", C), ("new", B)):
-        spec = NODE_SPEC.read(top.replica.state, "za", "nodes/gw")
+        spec = NODE_SPEC.read(root.replica.state, "za", "nodes/gw")
         assert spec is not None
         spec.hardware.serial = serial
-        await top.write(Key("za", "nodes/gw", NODE_SPEC), spec)
-        assert resolve_app(top, "gw", "za").payload_digest == digest, serial
+        await root.write(Key("za", "nodes/gw", NODE_SPEC), spec)
+        assert resolve_app(root, "gw", "za").payload_digest == digest, serial
 
 
-async def test_node_gets_the_content_for_its_platform_or_an_error(top: Controller) -> None:
+async def test_node_gets_the_content_for_its_platform_or_an_error(root: Controller) -> None:
     spec = files(("amd64", "", A), ("arm64", "", B), ("arm64", "gw-100", C))
-    await create(top, "global/app", spec)
-    await policy(top, "global")
-    assert "has not reported its architecture" in await held_back(top, "za")
+    await create(root, "global/app", spec)
+    await policy(root, "global")
+    assert "has not reported its architecture" in await held_back(root, "za")
     for node, architecture, model, digest in (
         ("pc", "x86_64", "gw-100", A),
         ("pi", "aarch64", "pi-5", B),
         ("gw", "aarch64", "gw-100", C),
         ("odd", "riscv64", "", ""),
     ):
-        await add_node(top, "za", node, model)
-        await machine(top, node, architecture)
-        assert resolve_app(top, node, "za").payload_digest == digest
-    assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(top, "odd")
-    assert sha256_digest(resolve_app(top, "pi", "za").release.platform_list.encode()) == spec.digest
-    found = find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", C)
+        await add_node(root, "za", node, model)
+        await machine(root, node, architecture)
+        assert resolve_app(root, node, "za").payload_digest == digest
+    assert "supports only amd64, arm64, arm64/gw-100, but this node is riscv64" in await held_back(root, "odd")
+    assert sha256_digest(resolve_app(root, "pi", "za").release.platform_list.encode()) == spec.digest
+    found = find_release_by_digest(AdmissionPolicy(root.state, 0), "za", "app", C)
     assert found is not None
     assert (found.artifact, found.installed_digest) == (name_of("global/app"), C)
-    assert find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
+    assert find_release_by_digest(AdmissionPolicy(root.state, 0), "za", "app", spec.digest) is None
 
 
-async def test_platform_list_must_match_the_digest(top: Controller) -> None:
+async def test_platform_list_must_match_the_digest(root: Controller) -> None:
     swapped = files(("amd64", "", A))
     swapped.platforms[0].digest = B
     for spec, words in (
@@ -269,38 +269,38 @@ async def test_platform_list_must_match_the_digest(top: Controller) -> None:
         (files(("x86_64", "", A)), "must be an OCI architecture name"),
         (files(("amd64", "", A), ("amd64", "", B)), "duplicates platform"),
     ):
-        assert words in await why(create(top, "global/app", spec))
-    await create(top, "global/app", image("amd64"))
-    await edit(top, "global/app", image("amd64", "arm64"))
-    assert "are immutable; create a new artifact" in await why(edit(top, "global/app", image("amd64")))
+        assert words in await why(create(root, "global/app", spec))
+    await create(root, "global/app", image("amd64"))
+    await edit(root, "global/app", image("amd64", "arm64"))
+    assert "are immutable; create a new artifact" in await why(edit(root, "global/app", image("amd64")))
     for copy in (image("amd64", image_id=sha256_digest(b"d")), release(A)):
-        assert "different platform contents" in await why(create(top, "za/app", copy))
+        assert "different platform contents" in await why(create(root, "za/app", copy))
 
 
-async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> None:
+async def test_a_node_gets_the_smallest_signatures_that_fit(root: Controller) -> None:
     large = bytes(MAX_SIGNATURES_BYTES)
-    await write_unchecked(top, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}]))
-    await write_unchecked(top, "za/copy", release(A, envelopes=[{"document": b"22"}]))
-    await policy(top, "global")
-    assert resolve_app(top, "za").release.signatures == [b"1", b"22"]
+    await write_unchecked(root, "global/app", release(A, envelopes=[{"document": large}, {"document": b"1"}]))
+    await write_unchecked(root, "za/copy", release(A, envelopes=[{"document": b"22"}]))
+    await policy(root, "global")
+    assert resolve_app(root, "za").release.signatures == [b"1", b"22"]
 
 
-async def test_deleting_declared_or_running_content_requires_force(top: Controller) -> None:
-    await top.stub.UploadPayload(iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")]))
+async def test_deleting_declared_or_running_content_requires_force(root: Controller) -> None:
+    await root.stub.UploadPayload(iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")]))
     deletion = payload_pb2.DeletePayloadRequest(digest=A)
-    await create(top, "global/app", release(A))
-    assert "artifacts/app references it" in await why(top.stub.DeletePayload(deletion))
+    await create(root, "global/app", release(A))
+    assert "artifacts/app references it" in await why(root.stub.DeletePayload(deletion))
     report = node_pb2.ActualState(components=[{"name": "app", "version": "2.0"}])
-    await top.write(Key("zb", "nodes/zb", ACTUAL_STATE), report)
-    assert "nodes/zb runs version 2.0" in await why(delete(top, "global/app"))
-    await top.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2}))
-    assert "nodes/za has desired version" in await why(delete(top, "global/app"))
-    await policy(top, "zb")
-    assert "policies/p declares" in await why(delete(top, "global/app"))
+    await root.write(Key("zb", "nodes/zb", ACTUAL_STATE), report)
+    assert "nodes/zb runs version 2.0" in await why(delete(root, "global/app"))
+    await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node={"name": "nodes/za", "desired_state": V2}))
+    assert "nodes/za has desired version" in await why(delete(root, "global/app"))
+    await policy(root, "zb")
+    assert "policies/p declares" in await why(delete(root, "global/app"))
 
-    await create(top, "global/copy", release(A))
-    await delete(top, "global/app")
-    await delete(top, "global/copy", force=True)
-    assert "policies/p declares" in await why(top.stub.DeletePayload(deletion))
+    await create(root, "global/copy", release(A))
+    await delete(root, "global/app")
+    await delete(root, "global/copy", force=True)
+    assert "policies/p declares" in await why(root.stub.DeletePayload(deletion))
     deletion.force = True
-    await top.stub.DeletePayload(deletion)
+    await root.stub.DeletePayload(deletion)

@@ -20,7 +20,7 @@ from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Controller]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     async with run_controller_tree(tmp_path) as tree:
         root = tree.add("global")
         tree.add("zone", "global", master="global-control")
@@ -42,23 +42,23 @@ async def open_tunnel(root: Controller) -> Any:
     return call
 
 
-async def test_error_identifies_a_child_that_syncs_periodically(top: Controller) -> None:
-    child = await connect_child(top, sync_interval_ms=60_000)
+async def test_error_identifies_a_child_that_syncs_periodically(root: Controller) -> None:
+    child = await connect_child(root, sync_interval_ms=60_000)
     with pytest.raises(grpc.aio.AioRpcError, match="no continuous link to zone-control"):
-        await (await open_tunnel(top)).read()
+        await (await open_tunnel(root)).read()
     child.call.cancel()
 
 
-async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(top: Controller) -> None:
-    child = await connect_child(top)
-    call = await open_tunnel(top)
+async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(root: Controller) -> None:
+    child = await connect_child(root)
+    call = await open_tunnel(root)
     assert not (await child.receive("tunnel")).role_checked
     call.cancel()
 
 
-async def test_only_the_requested_child_can_attach_and_only_once(top: Controller) -> None:
-    child = await connect_child(top)
-    call = await open_tunnel(top)
+async def test_only_the_requested_child_can_attach_and_only_once(root: Controller) -> None:
+    child = await connect_child(root)
+    call = await open_tunnel(root)
     asked = await child.receive("tunnel")
 
     async def attach(name: str = "zone-control", of: str = "zone", node: str = "n1", id: bytes = asked.id) -> None:
@@ -66,7 +66,7 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
             yield tunnel_pb2.AttachTunnelRequest(node=node, id=id)
 
         caller = Caller(f"controller:{name}", "", issued_by=of)
-        async with aclosing(top.host.get(TunnelService).attach_tunnel(requests(), caller)) as responses:
+        async with aclosing(root.host.get(TunnelService).attach_tunnel(requests(), caller)) as responses:
             await anext(responses)
 
     for wrong in (attach("other"), attach(of="other"), attach(node="n2"), attach(id=bytes(16))):
@@ -79,14 +79,14 @@ async def test_only_the_requested_child_can_attach_and_only_once(top: Controller
         await call.read()
 
 
-async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(top: Controller) -> None:
-    child, calls = await connect_child(top), []
+async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(root: Controller) -> None:
+    child, calls = await connect_child(root), []
     for _ in range(MAX_TUNNELS_PER_CALLER):
-        calls.append(await open_tunnel(top))
+        calls.append(await open_tunnel(root))
         await child.receive("tunnel")
     with pytest.raises(grpc.aio.AioRpcError, match="close a tunnel and retry"):
-        await (await open_tunnel(top)).read()
-    await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="global"))
+        await (await open_tunnel(root)).read()
+    await root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="global"))
     for call in calls:
         with pytest.raises(grpc.aio.AioRpcError, match="n1 is not in domain zone"):
             await call.read()

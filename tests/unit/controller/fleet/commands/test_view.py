@@ -41,7 +41,7 @@ def command_view(controller: MemoryController) -> command_pb2.Command:
     return view
 
 
-def told_of_cancel(view: command_pb2.Command) -> tuple[bool, str, str, int]:
+def cancellation_fields(view: command_pb2.Command) -> tuple[bool, str, str, int]:
     asked_ms = view.cancel_time.ToMilliseconds()
     return view.cancel_requested, view.cancel_reason, view.cancel_principal, asked_ms
 
@@ -56,7 +56,7 @@ def test_cancellation_shows_its_reason_author_and_time(root: MemoryController) -
     assert not command_view(root).HasField("cancel_time")
     root.now_ms += 5_000
     cancel(root, ROOT, "wrong zone", "user:b")
-    assert told_of_cancel(command_view(root)) == (True, "wrong zone", "user:b", START_MS + 5_000)
+    assert cancellation_fields(command_view(root)) == (True, "wrong zone", "user:b", START_MS + 5_000)
     assert command_view(root).principal == "user:a"
 
 
@@ -68,10 +68,10 @@ def test_earliest_cancellation_across_domains_is_shown(root: MemoryController) -
     cancel(zone, ZONE, "the zone is being rewired", "user:zone")
     root.now_ms = START_MS + 2_000
     cancel(root, ROOT, "", "user:root")
-    assert told_of_cancel(command_view(root)) == (True, "", "user:root", START_MS + 2_000)
+    assert cancellation_fields(command_view(root)) == (True, "", "user:root", START_MS + 2_000)
     root.receive_from(zone)
     expected = (True, "the zone is being rewired", "user:zone", START_MS + 1_000)
-    assert told_of_cancel(command_view(root)) == expected
+    assert cancellation_fields(command_view(root)) == expected
 
 
 def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:

@@ -54,8 +54,8 @@ EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
         E.STOPPED: M.DISCONNECTED,
     },
 }
-for each in set(Mode) - {M.EDGE_CACHED}:
-    EXPECTED[each][E.LINKED_ON_SCHEDULE] = M.EDGE_CACHED
+for other_mode in set(Mode) - {M.EDGE_CACHED}:
+    EXPECTED[other_mode][E.LINKED_ON_SCHEDULE] = M.EDGE_CACHED
 
 
 @pytest.mark.parametrize("mode", Mode)

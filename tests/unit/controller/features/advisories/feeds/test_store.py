@@ -52,8 +52,8 @@ class Store(store.FeedStore):
 def stores(tmp_path: Path) -> Iterator[list[Store]]:
     made = [Store(tmp_path / name) for name in "abc"]
     yield made
-    for store in made:
-        store.close()
+    for feed_store in made:
+        feed_store.close()
 
 
 @pytest.fixture
@@ -223,7 +223,9 @@ def test_stores_agree_after_lost_late_and_misdirected_packs(stores: list[Store],
         rng.choice(stores).take(rng.choice(packs[-4:]))
     for sender, other in permutations(stores, 2):
         other.take(sender.pack_for(other))
-    first, second, third = ((store.get(newest), compute_stamp(store.states().values())) for store in stores)
+    first, second, third = (
+        (feed_store.get(newest), compute_stamp(feed_store.states().values())) for feed_store in stores
+    )
     assert first == second == third
     assert {advisory.id: time.gmtime(advisory.modified_ms / 1000).tm_mday for advisory in first[0]} == newest
 

@@ -284,7 +284,7 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root
     assert "requires the viewer role in domain global" in message
     request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged_policy("2"))
 
-    async def is_told() -> bool:
+    async def is_reported() -> bool:
         (change,) = (await root.stub.PreviewPolicy(request, **ALICE)).vulnerability_changes
         own = vulnerability_pb2.ListNodeVulnerabilitiesRequest(node="z1")
         has = (await root.stub.ListNodeVulnerabilities(own, **ALICE)).vulnerabilities
@@ -293,4 +293,4 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root
             "CVE-2026-1002",
         ]
 
-    await until(is_told, "what the node has, and what the release brings")
+    await until(is_reported, "what the node has, and what the release brings")
