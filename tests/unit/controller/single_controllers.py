@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import pytest
@@ -98,7 +98,15 @@ async def replicate_log(sender: MemoryController, receiver: Controller) -> None:
                 await receiver.replica.journal().submit(partial(take, run=run))
 
 
-async def expect_rpc_error(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
+class RpcFailure(NamedTuple):
+    """The status of a failed call."""
+
+    code: grpc.StatusCode
+    info: error_details_pb2.ErrorInfo
+    message: str
+
+
+async def expect_rpc_error(call: Any) -> RpcFailure:
     """Awaits a call that must fail, and returns its error."""
     with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await call
@@ -106,7 +114,7 @@ async def expect_rpc_error(call: Any) -> tuple[grpc.StatusCode, error_details_pb
     assert status is not None, exc_info.value.details()
     info = error_details_pb2.ErrorInfo()
     assert any(detail.Unpack(info) for detail in status.details)
-    return exc_info.value.code(), info, status.message
+    return RpcFailure(exc_info.value.code(), info, status.message)
 
 
 async def write_report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:

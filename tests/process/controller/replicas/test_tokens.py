@@ -48,7 +48,7 @@ async def test_join_can_be_retried_until_the_token_is_revoked(replicas: Replicas
     request = request_with(token, "127.0.0.2")
     assert await count_streamed_bytes(join(replicas, request))
     for taken in ("r1", "r2"):
-        assert f"delete replica {taken}" in (await expect_rpc_error(token_for(replicas, taken)))[2]
+        assert f"delete replica {taken}" in (await expect_rpc_error(token_for(replicas, taken))).message
     async with aclosing(join(replicas, request)) as repeated:
         await anext(repeated)
         revoke = enrollment_pb2.RevokeJoinTokenRequest(name=token.token.name)

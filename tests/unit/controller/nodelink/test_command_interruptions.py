@@ -86,8 +86,8 @@ async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(con
 async def test_standby_rejects_commands(directory: ControllerDirectory) -> None:
     async with directory.serve("r1"), directory.serve("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
-        code, info, _ = await expect_rpc_error(standby.stub.IssueCommand(command_request("n1")))
-        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
+        error = await expect_rpc_error(standby.stub.IssueCommand(command_request("n1")))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
 
 
 async def known_key(controller: Controller) -> None:

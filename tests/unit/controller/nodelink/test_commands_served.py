@@ -230,10 +230,10 @@ async def test_retried_request_returns_the_same_command(controller: Controller) 
     assert again.receipt.repeated_request
     other = await issue_command(controller, "n1", request_id="r2")
     assert other.id != first.command.id
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         controller.stub.IssueCommand(command_request("n1", request_id="r1", semantics=AT_MOST_ONCE))
     )
-    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
+    assert (error.code, error.info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
 async def test_validate_only_checks_and_writes_nothing(controller: Controller) -> None:
@@ -260,9 +260,9 @@ async def test_invalid_commands_are_rejected_with_a_reason(controller: Controlle
         (command_request(targets=command_pb2.Targets(domain="nowhere")), grpc.StatusCode.NOT_FOUND, "nowhere"),
         (command_request(targets=command_pb2.Targets(domain="edge-a1")), grpc.StatusCode.NOT_FOUND, "no nodes"),
     ):
-        code, _, message = await expect_rpc_error(controller.stub.IssueCommand(request))
-        assert code == expected, message
-        assert cause in message
+        error = await expect_rpc_error(controller.stub.IssueCommand(request))
+        assert error.code == expected, error.message
+        assert cause in error.message
     assert list(controller.replica.state.iter_subjects(ROOT, "commands")) == []
 
 
@@ -341,10 +341,8 @@ async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(con
     result = nodelink_pb2.CommandResult(command_id=command.id, state=CANCELLED)
     await agent.send(result=result)
     await wait_for_delivery(controller, command.name, CANCELLED)
-    code, _, message = await expect_rpc_error(
-        controller.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
-    )
-    assert (code, "has already finished" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+    error = await expect_rpc_error(controller.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name)))
+    assert (error.code, "has already finished" in error.message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
 
 
 async def test_a_cancel_checks_etag_name_and_request_id(controller: Controller) -> None:
@@ -357,8 +355,8 @@ async def test_a_cancel_checks_etag_name_and_request_id(controller: Controller) 
         ({"name": command.name, "request_id": "r1"}, invalid),
     ):
         request = command_pb2.CancelCommandRequest(**fields)
-        code, _, message = await expect_rpc_error(controller.stub.CancelCommand(request))
-        assert code == expected, message
+        error = await expect_rpc_error(controller.stub.CancelCommand(request))
+        assert error.code == expected, error.message
     assert not (await get_command(controller, command.name)).cancel_requested
 
 

@@ -132,68 +132,68 @@ async def test_unnamed_caller_is_anonymous_and_a_claimed_name_is_trusted(harness
 @pytest.mark.parametrize("principal", ["alice", "user:", "user:a b", "User:x", "user:" + "x" * 129])
 async def test_invalid_principal_is_rejected(harness: CallHarness, principal: str) -> None:
     metadata = (("souverix-principal", principal),)
-    code, info, message = await expect_rpc_error(harness.unary(metadata=metadata))
-    assert code is grpc.StatusCode.UNAUTHENTICATED
-    assert info.reason == "PRINCIPAL_MALFORMED"
-    assert "souverix-principal" in message
+    error = await expect_rpc_error(harness.unary(metadata=metadata))
+    assert error.code is grpc.StatusCode.UNAUTHENTICATED
+    assert error.info.reason == "PRINCIPAL_MALFORMED"
+    assert "souverix-principal" in error.message
 
 
 async def test_malformed_request_is_rejected_before_the_handler(harness: CallHarness) -> None:
-    code, info, _ = await expect_rpc_error(harness.unary(request=b"\xff\xff\xff"))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert info.reason == "MALFORMED"
+    error = await expect_rpc_error(harness.unary(request=b"\xff\xff\xff"))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert error.info.reason == "MALFORMED"
     assert not harness.service.callers
 
 
 async def test_malformed_frame_closes_its_stream_with_a_reason(harness: CallHarness) -> None:
     frames: Any = harness.channel.stream_stream("/test.Service/Talk")
     good = REQUEST.SerializeToString()
-    code, info, _ = await expect_rpc_error(_last(frames(iter([good, b"\xff\xff"]), timeout=DEADLINE_S)))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert info.reason == "MALFORMED"
+    error = await expect_rpc_error(_last(frames(iter([good, b"\xff\xff"]), timeout=DEADLINE_S)))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert error.info.reason == "MALFORMED"
 
 
 async def test_invalid_timestamp_is_rejected_before_the_handler(harness: CallHarness) -> None:
     request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"])
     request.start_time.nanos = -1
     call: Any = harness.channel.unary_unary("/test.Service/GetHistory")
-    code, _, message = await expect_rpc_error(call(request.SerializeToString(), timeout=DEADLINE_S))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "start_time" in message
+    error = await expect_rpc_error(call(request.SerializeToString(), timeout=DEADLINE_S))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "start_time" in error.message
     assert not harness.service.callers
 
 
 async def test_method_without_a_handler_is_unimplemented(harness: CallHarness) -> None:
     harness.service.raises = NotImplementedError("Method not implemented!")
-    code, info, _ = await expect_rpc_error(harness.unary())
-    assert (code, info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "METHOD_UNKNOWN")
+    error = await expect_rpc_error(harness.unary())
+    assert (error.code, error.info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "METHOD_UNKNOWN")
 
 
 async def test_errors_become_status_with_reason_and_metadata(harness: CallHarness) -> None:
     harness.service.raises = DomainOutOfScope("not yours", domain="elsewhere")
-    code, info, message = await expect_rpc_error(harness.unary())
-    assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert (info.reason, message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
-    assert dict(info.metadata) == {"domain": "elsewhere"}
+    error = await expect_rpc_error(harness.unary())
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
+    assert (error.info.reason, error.message) == ("DOMAIN_OUT_OF_SCOPE", "not yours")
+    assert dict(error.info.metadata) == {"domain": "elsewhere"}
 
 
 async def test_internal_error_message_is_hidden_from_the_caller(
     harness: CallHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.service.raises = RuntimeError("the secret")
-    code, info, message = await expect_rpc_error(harness.unary())
-    assert code is grpc.StatusCode.INTERNAL
-    assert info.reason == "INTERNAL"
-    assert "secret" not in message
+    error = await expect_rpc_error(harness.unary())
+    assert error.code is grpc.StatusCode.INTERNAL
+    assert error.info.reason == "INTERNAL"
+    assert "secret" not in error.message
     assert "the secret" in caplog.text
 
 
 async def test_error_that_quotes_a_huge_request_is_still_delivered(harness: CallHarness) -> None:
     harness.service.raises = NotFound("no " + "x" * 100_000, subject="y" * 100_000)
-    code, info, message = await expect_rpc_error(harness.unary())
-    assert code is grpc.StatusCode.NOT_FOUND
-    assert message.startswith("no xxx")
-    assert info.metadata["subject"].startswith("yyy")
+    error = await expect_rpc_error(harness.unary())
+    assert error.code is grpc.StatusCode.NOT_FOUND
+    assert error.message.startswith("no xxx")
+    assert error.info.metadata["subject"].startswith("yyy")
     [record] = harness.audited()
     assert len(record.message) == len(record.resource) == calls.MAX_TEXT_LENGTH
 

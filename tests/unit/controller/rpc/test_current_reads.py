@@ -79,9 +79,9 @@ async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(
     await read(top, "global")
     await read(top, "zone", ())
     for domain, subtree in (("zone", False), ("global", True), ("", False)):
-        code, info, message = await expect_rpc_error(read(top, domain, subtree=subtree))
-        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
-        assert "zone" in message
+        error = await expect_rpc_error(read(top, domain, subtree=subtree))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
+        assert "zone" in error.message
 
 
 async def test_staleness_is_also_reported_in_response_metadata(above: tuple[Controller, ControllerTree]) -> None:
@@ -113,9 +113,9 @@ async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
         await fleet.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"), metadata=PRINCIPAL)
         reply = await read(top, "global", ())
         assert (len(reply.nodes), reply.read_model.pending_node_count) == (0, 1)
-        code, info, message = await expect_rpc_error(read(top, "global"))
-        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
-        assert "pending nodes: 1" in message
+        error = await expect_rpc_error(read(top, "global"))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
+        assert "pending nodes: 1" in error.message
     assert [node.id for node in (await read(top, "global")).nodes] == ["n1"]
 
 
@@ -160,8 +160,8 @@ async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(
     await region.start()
     await until(lambda: top.links.in_sync_since_s("region-control"), "the region's return")
     await read(top, "region")
-    code, info, _ = await expect_rpc_error(policy(top))
-    assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
+    error = await expect_rpc_error(policy(top))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")
     as_of = dict(await policy(top, ()).initial_metadata())["souverix-as-of"]
     assert datetime.fromisoformat(as_of).timestamp() <= cut_s
 
@@ -176,12 +176,12 @@ async def test_local_records_stay_current_in_a_partition_but_inherited_policies_
     rests_on_policies: list[dict[str, Any]] = [{}, {"read_mask": FACTS, "order_by": "score desc"}]
     assert len((await read(zone, "zone", read_mask=FACTS)).nodes) == 1
     for fields in rests_on_policies:
-        code, info, message = await expect_rpc_error(read(zone, "zone", **fields))
-        assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "POLICIES_NOT_CURRENT")
-        assert "global, region" in message
+        error = await expect_rpc_error(read(zone, "zone", **fields))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "POLICIES_NOT_CURRENT")
+        assert "global, region" in error.message
     for domain in ("region", ""):
-        _, info, _ = await expect_rpc_error(read(zone, domain))
-        assert info.reason == "NOT_CURRENT"
+        error = await expect_rpc_error(read(zone, domain))
+        assert error.info.reason == "NOT_CURRENT"
 
 
 async def test_read_mode_does_not_affect_writes(above: tuple[Controller, ControllerTree]) -> None:
@@ -194,5 +194,5 @@ async def test_read_mode_does_not_affect_writes(above: tuple[Controller, Control
 
 
 async def test_invalid_read_mode_is_rejected(above: tuple[Controller, ControllerTree]) -> None:
-    code, info, _ = await expect_rpc_error(read(above[0], "global", (("souverix-read", "fresh"),)))
-    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_MODE_UNKNOWN")
+    error = await expect_rpc_error(read(above[0], "global", (("souverix-read", "fresh"),)))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_MODE_UNKNOWN")

@@ -131,8 +131,8 @@ async def visible_error(root: Controller, method: MethodDescriptor, request: Any
         async def again(raised: Exception = error) -> None:
             raise raised
 
-        code, info, text = await expect_rpc_error(again())
-        return f"{code} {info.reason} {sorted(info.metadata.items())} {text}"
+        rpc_error = await expect_rpc_error(again())
+        return f"{rpc_error.code} {rpc_error.info.reason} {sorted(rpc_error.info.metadata.items())} {rpc_error.message}"
     call.cancel()
     return "allowed"
 
@@ -169,8 +169,8 @@ async def test_forbidden_and_nonexistent_resources_return_the_same_error(root: C
 
 
 async def test_rejection_is_audited_in_the_domain_that_it_hides(root: Controller) -> None:
-    _, info, text = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
-    assert THEIRS not in f"{info} {text}"
+    error = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE))
+    assert THEIRS not in f"{error.info} {error.message}"
     request = audit_pb2.ListAuditEntriesRequest(domain=THEIRS, principal="user:alice")
     (entry,) = (await root.stub.ListAuditEntries(request, **ADMIN)).entries
     assert entry.record.resource == "nodes/foreign"
@@ -191,7 +191,7 @@ async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(root:
     await write_record(root, key, node_pb2.ActualState(components=[updated]))
     everything, named = node_pb2.ListEventsRequest(), node_pb2.ListEventsRequest(node="foreign")
     assert {event.node for event in (await root.stub.ListEvents(everything, **ALICE)).events} == {"own"}
-    assert (await expect_rpc_error(root.stub.ListEvents(named, **ALICE)))[0] is grpc.StatusCode.NOT_FOUND
+    assert (await expect_rpc_error(root.stub.ListEvents(named, **ALICE))).code is grpc.StatusCode.NOT_FOUND
 
     await root.stub.MoveNode(node_pb2.MoveNodeRequest(name=key.subject, domain=OURS), **ADMIN)
     events = (await root.stub.ListEvents(named, **ADMIN)).events
@@ -216,8 +216,8 @@ async def test_history_of_a_moved_node_stays_with_its_former_domain(root: Contro
     assert shown.HasField("incomplete_until_time")
     past = node_pb2.GetNodeRequest(name=key.subject, as_of_time=timestamp(then_ms))
     assert "secret" in str(await root.stub.GetNode(past, **ADMIN))
-    code, _, _ = await expect_rpc_error(root.stub.GetNode(past, **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(root.stub.GetNode(past, **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_resumed_node_watch_leaks_no_hidden_node_or_domain(root: Controller) -> None:
@@ -297,7 +297,7 @@ async def test_zone_controller_hides_upstream_nodes_from_its_users(tmp_path: Pat
             assert "MEDIA" not in shown
             assert "groups/global" not in shown
         impact = graph_pb2.GetImpactRequest(vertex="nodes/foreign")
-        code, _, _ = await expect_rpc_error(zone.stub.GetImpact(impact, **ALICE))
-        assert code is grpc.StatusCode.NOT_FOUND
+        error = await expect_rpc_error(zone.stub.GetImpact(impact, **ALICE))
+        assert error.code is grpc.StatusCode.NOT_FOUND
         count = node_pb2.CountNodesRequest(group_by="domain")
         assert [group.value for group in (await zone.stub.CountNodes(count, **ALICE)).groups] == [OURS]

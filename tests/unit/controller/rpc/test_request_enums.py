@@ -48,8 +48,8 @@ def test_output_only_fields_may_contain_values_from_newer_controllers() -> None:
 
 async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(root: Controller) -> None:
     items = [node_pb2.CreateNodeRequest(node_id="n1", spec=ODD_NODE), node_pb2.CreateNodeRequest()]
-    code, info, _ = await expect_rpc_error(root.stub.CreateNode(items[0]))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")
+    error = await expect_rpc_error(root.stub.CreateNode(items[0]))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")
     batch = node_pb2.BatchCreateNodesRequest(items=items)
     results = (await root.stub.BatchCreateNodes(batch)).results
     assert [result.status.code for result in results] == [code_pb2.INVALID_ARGUMENT, code_pb2.OK]

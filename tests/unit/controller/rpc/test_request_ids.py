@@ -93,10 +93,10 @@ async def root_with_used_id(root: Controller) -> Controller:
 async def test_reused_id_never_silently_drops_a_write(
     root_with_used_id: Controller, service: str, request_: Any
 ) -> None:
-    code, info, message = await expect_rpc_error(write(root_with_used_id, service, request_, USED))
+    error = await expect_rpc_error(write(root_with_used_id, service, request_, USED))
 
-    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
-    assert "nothing was changed" in message
+    assert (error.code, error.info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
+    assert "nothing was changed" in error.message
 
 
 @pytest.mark.parametrize(("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]])

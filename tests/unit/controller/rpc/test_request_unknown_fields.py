@@ -15,9 +15,9 @@ NEWER = b"\xfa\x3f\x02hi"
 async def test_a_request_with_an_unknown_option_does_nothing(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
     request.MergeFromString(NEWER)
-    code, info, text = await expect_rpc_error(root.stub.CreatePolicy(request))
-    assert (code, info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "FIELDS_UNKNOWN")
-    assert "1023" in text
+    error = await expect_rpc_error(root.stub.CreatePolicy(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "FIELDS_UNKNOWN")
+    assert "1023" in error.message
     listed = await root.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="global"))
     assert not listed.policies
 

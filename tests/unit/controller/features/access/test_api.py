@@ -46,26 +46,26 @@ def policy_in(domain: str) -> policy_pb2.CreatePolicyRequest:
 
 
 async def test_binding_grants_access_only_to_its_members(rbac_root: Controller) -> None:
-    code, info, text = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **ALICE))
-    assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
-    assert dict(info.metadata)["role"] == "domain-admin"
-    assert "souverixctl create role-binding region-a --role domain-admin --member user:alice" in text
+    error = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **ALICE))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
+    assert dict(error.info.metadata)["role"] == "domain-admin"
+    assert "souverixctl create role-binding region-a --role domain-admin --member user:alice" in error.message
 
     binding = await grant(rbac_root, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
 
     assert (binding.name, binding.update_principal) == ("domains/region-a/bindings/b1", "user:admin")
     created = await rbac_root.stub.CreatePolicy(policy_in("region-a"), **ALICE)
     assert created.policy.update_principal == "user:alice"
-    code, _, _ = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-b"), **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-b"), **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_denial_includes_a_shell_quoted_grant_command(rbac_root: Controller) -> None:
     """Also for names with signs that a shell would act on, as identity providers make them."""
     name = "oidc:auth0|5f3c#1@corp"
     caller: Any = {"metadata": (("souverix-principal", name),)}
-    _, _, text = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **caller))
-    domain, _, role, _, member = shlex.split(text.partition("souverixctl create role-binding ")[2])
+    error = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **caller))
+    domain, _, role, _, member = shlex.split(error.message.partition("souverixctl create role-binding ")[2])
     request = access_pb2.CreateRoleBindingRequest(
         domain=domain,
         binding_id="b1",
@@ -92,8 +92,8 @@ async def test_deleting_a_binding_revokes_access_and_closes_streams(rbac_root: C
             await watch.read()
     assert exc_info.value.code() is grpc.StatusCode.PERMISSION_DENIED
     request = policy_pb2.ListPoliciesRequest(domain="region-a")
-    code, _, _ = await expect_rpc_error(rbac_root.stub.ListPolicies(request, **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(rbac_root.stub.ListPolicies(request, **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_lists_and_watches_are_restricted_to_the_callers_subtree(rbac_root: Controller) -> None:
@@ -119,11 +119,11 @@ async def test_caller_cannot_grant_more_than_its_own_role(rbac_root: Controller)
         binding_id="b2",
         spec=access_pb2.RoleBindingSpec(role=options_pb2.ROLE_FLEET_ADMIN, members=["user:alice"]),
     )
-    code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.role")
+    error = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.role")
     more.domain = "global"
-    code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
-    assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
+    error = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(more, **ALICE))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     more.domain, more.spec.role = "region-a", options_pb2.ROLE_OPERATOR
     assert (await rbac_root.stub.CreateRoleBinding(more, **ALICE)).binding.id == "b2"
 
@@ -143,8 +143,8 @@ async def test_caller_cannot_raise_a_binding_above_its_own_role(rbac_root: Contr
     own = "domains/region-a/bindings/b1"
     wider = await update(own, ALICE, members=["user:alice", "user:bob"])
     assert (wider.spec.role, len(wider.spec.members)) == (options_pb2.ROLE_DOMAIN_ADMIN, 2)
-    code, _, _ = await expect_rpc_error(update(own, ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(update(own, ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
     await rbac_root.stub.CreateRoleBinding(
         access_pb2.CreateRoleBindingRequest(
             domain="global",
@@ -154,12 +154,10 @@ async def test_caller_cannot_raise_a_binding_above_its_own_role(rbac_root: Contr
         **ADMIN,
     )
     for change in ({"members": ["user:alice"]}, {"role": options_pb2.ROLE_VIEWER}):
-        code, _, _ = await expect_rpc_error(update(chiefs.name, ALICE, **change))
-        assert code is grpc.StatusCode.PERMISSION_DENIED
-    code, _, _ = await expect_rpc_error(
-        update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN)
-    )
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+        error = await expect_rpc_error(update(chiefs.name, ALICE, **change))
+        assert error.code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(update("domains/global/bindings/admins", ALICE, role=options_pb2.ROLE_FLEET_ADMIN))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_denials_are_audited_including_reads(rbac_root: Controller) -> None:
@@ -177,8 +175,8 @@ async def test_invalid_binding_error_identifies_the_field(rbac_root: Controller)
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER, members=["node:n"]), "spec.members[0]"),
     ):
         request = access_pb2.CreateRoleBindingRequest(domain="global", binding_id="b", spec=spec)
-        code, info, _ = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(request, **ADMIN))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(rbac_root.stub.CreateRoleBinding(request, **ADMIN))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_binding_writes_follow_api_conventions(rbac_root: Controller) -> None:
@@ -187,15 +185,15 @@ async def test_binding_writes_follow_api_conventions(rbac_root: Controller) -> N
     assert rbac_root.replica.state.next_offset == before
     one = await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a", request_id="r1")
     assert await grant(rbac_root, options_pb2.ROLE_VIEWER, "region-a", request_id="r1") == one
-    code, _, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         rbac_root.stub.CreateRoleBinding(
             access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=one.spec), **ADMIN
         )
     )
-    assert code is grpc.StatusCode.ALREADY_EXISTS
+    assert error.code is grpc.StatusCode.ALREADY_EXISTS
     delete = access_pb2.DeleteRoleBindingRequest(name=one.name, etag="other")
-    code, _, _ = await expect_rpc_error(rbac_root.stub.DeleteRoleBinding(delete, **ADMIN))
-    assert code is grpc.StatusCode.ABORTED
+    error = await expect_rpc_error(rbac_root.stub.DeleteRoleBinding(delete, **ADMIN))
+    assert error.code is grpc.StatusCode.ABORTED
     listed = await rbac_root.stub.ListRoleBindings(access_pb2.ListRoleBindingsRequest(member="user:alice"), **ADMIN)
     assert list(listed.bindings) == [one]
     got = await rbac_root.stub.GetRoleBinding(access_pb2.GetRoleBindingRequest(name=one.name), **ADMIN)
@@ -218,8 +216,8 @@ async def test_callers_can_query_their_identity_and_permissions(rbac_root: Contr
         assert mine.allowed == reply.allowed == good
         assert bool(mine.reason) != good
     other = access_pb2.CheckAccessRequest(method=method, domain="region-a", principal="user:bob")
-    code, _, _ = await expect_rpc_error(rbac_root.stub.CheckAccess(other, **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(rbac_root.stub.CheckAccess(other, **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_everything_is_allowed_when_rbac_is_disabled(root: Controller) -> None:

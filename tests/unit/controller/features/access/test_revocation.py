@@ -74,11 +74,11 @@ async def test_owner_and_expiry_are_read_from_the_certificate(
         assert made.name == f"domains/region-a/revocations/sha256-{fingerprint(leaf)}"
         assert (made.update_principal, made.last_controller) == ("user:admin", "global-control")
         assert made.spec.expire_time.ToDatetime() == leaf.not_valid_after_utc.replace(tzinfo=None)
-    code, info, text = await expect_rpc_error(
+    error = await expect_rpc_error(
         controller.stub.RevokeCertificate(revoke_request(certificate=to_der(leaf), domain=ROOT), **ADMIN)
     )
-    assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
-    assert "domain region-a, not global" in text
+    assert (error.code, error.info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
+    assert "domain region-a, not global" in error.message
 
 
 async def test_machine_certificate_revocation_outlives_its_renewals(
@@ -102,20 +102,18 @@ async def test_ca_is_revoked_in_its_issuing_domain_and_the_root_ca_cannot_be_rev
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
-    code, info, _ = await expect_rpc_error(
-        controller.stub.RevokeCertificate(revoke_request(certificate=region), **ADMIN)
-    )
-    assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(revoke_request(certificate=region), **ADMIN))
+    assert (error.code, error.info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
     made = await revoke(controller, revoke_request(certificate=region, domain=""))
     assert made.domain == ROOT
     top = to_der(certificate_tree.authorities[ROOT].certificate)
     assert (await revoke(controller, revoke_request(certificate=top, domain=ROOT))).domain == ROOT
     root = to_der(certificate_tree.root.certificate)
-    code, _, text = await expect_rpc_error(
+    error = await expect_rpc_error(
         controller.stub.RevokeCertificate(revoke_request(certificate=root, domain=ROOT), **ADMIN)
     )
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "rotate the root CA instead" in text
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "rotate the root CA instead" in error.message
 
 
 async def test_latest_identity_revocation_takes_precedence(controller: Controller) -> None:
@@ -130,12 +128,12 @@ async def test_latest_identity_revocation_takes_precedence(controller: Controlle
     second = await revoke(controller, earlier)
     assert second.spec.certificates.identity.issued_before.seconds == revoked_s
     assert second.etag != first.etag
-    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
     future = of_node()
     future.identity.issued_before.seconds = int(time.time()) + 3600
-    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(future, **ADMIN))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(future, **ADMIN))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_list_returns_active_revocations(controller: Controller) -> None:
@@ -164,8 +162,8 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
         ("domains/region-a/revocations/other", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         request = revocation_pb2.GetRevocationRequest(name=name)
-        found, _, _ = await expect_rpc_error(controller.stub.GetRevocation(request, **ADMIN))
-        assert found is code
+        error = await expect_rpc_error(controller.stub.GetRevocation(request, **ADMIN))
+        assert error.code is code
 
 
 @pytest.mark.parametrize(
@@ -182,8 +180,8 @@ async def test_invalid_revocation_target_is_rejected(
     controller: Controller, fields: dict[str, Any], field: str
 ) -> None:
     request = revoke_request(**fields)
-    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(request, **ADMIN))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(request, **ADMIN))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(controller: Controller) -> None:
@@ -191,8 +189,8 @@ async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(contro
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
     over = revoke_request(fingerprint=ONE, certificate_expire_time=Timestamp(seconds=1000))
-    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(over, **ADMIN))
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(over, **ADMIN))
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
     listed = await controller.stub.ListRevocations(revocation_pb2.ListRevocationsRequest(), **ADMIN)
     assert not listed.revocations
 
@@ -206,15 +204,15 @@ async def test_retried_request_returns_the_original_result(controller: Controlle
 
 
 async def test_only_domain_admins_can_revoke(controller: Controller) -> None:
-    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(), **ALICE))
-    assert (code, info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(), **ALICE))
+    assert (error.code, error.info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
     await controller.stub.CreateRoleBinding(
         access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=spec), **ADMIN
     )
     await controller.stub.RevokeCertificate(of_node(), **ALICE)
-    code, _, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_per_domain_limit_applies_only_to_new_revocations(
@@ -223,8 +221,8 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 2)
     for name in ("n1", "n2"):
         await revoke(controller, of_node(name))
-    code, info, _ = await expect_rpc_error(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
-    assert (code, info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n3", domain=ROOT))
 
@@ -235,8 +233,8 @@ async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstrea
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
         assert made.revocation.domain == "edge-a1"
         assert not made.receipt.unconfirmed
-        code, info, _ = await expect_rpc_error(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
-        assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
+        error = await expect_rpc_error(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
 async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(controller: Controller) -> None:

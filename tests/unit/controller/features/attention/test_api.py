@@ -76,10 +76,8 @@ async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controlle
     assert (await root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))).item.id == item.id
     await write_link_state(root, "n1", LIVE)
     assert await list_items(root) == []
-    code, _, _ = await expect_rpc_error(
-        root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name))
-    )
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetAttentionItem(attention_pb2.GetAttentionItemRequest(name=item.name)))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_drift_and_health_items_follow_the_node_records(root: Controller) -> None:
@@ -188,8 +186,8 @@ async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) ->
     reopened = await root.stub.MarkAttentionItem(mark_request(item.name, state=OPEN))
     assert reopened.item.state == attention_pb2.ATTENTION_STATE_OPEN
     assert not reopened.item.HasField("mark")
-    code, info, _ = await expect_rpc_error(root.stub.MarkAttentionItem(mark_request(item.name, state=OPEN)))
-    assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "FAILED_PRECONDITION")
+    error = await expect_rpc_error(root.stub.MarkAttentionItem(mark_request(item.name, state=OPEN)))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "FAILED_PRECONDITION")
     request = mark_request(item.name, state=SNOOZED, reason="parts come today", snooze=Duration(nanos=400_000_000))
     snoozed = await root.stub.MarkAttentionItem(request)
     assert snoozed.item.state == attention_pb2.ATTENTION_STATE_SNOOZED
@@ -235,8 +233,8 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
     await write_link_state(root, "n1", DISCONNECTED)
     item = await the_item(root)
     stale = acknowledge_request(item, etag="stale")
-    code, _, _ = await expect_rpc_error(root.stub.MarkAttentionItem(stale))
-    assert code is grpc.StatusCode.ABORTED
+    error = await expect_rpc_error(root.stub.MarkAttentionItem(stale))
+    assert error.code is grpc.StatusCode.ABORTED
     tried = await root.stub.MarkAttentionItem(acknowledge_request(item, validate_only=True))
     assert tried.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
     assert not tried.HasField("receipt")
@@ -274,8 +272,8 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
 )
 async def test_invalid_input_error_identifies_the_field(root: Controller, request_: Any, field: str) -> None:
     method = type(request_).__name__.removesuffix("Request")
-    code, info, _ = await expect_rpc_error(getattr(root.stub, method)(request_))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(getattr(root.stub, method)(request_))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Controller) -> None:
@@ -381,8 +379,8 @@ async def test_watch_sends_current_items_then_changes_and_can_resume(root: Contr
     other = root.stub.WatchAttentionItems(
         attention_pb2.WatchAttentionItemsRequest(min_score=1, resume_token=bookmark.resume_token)
     )
-    code, info, _ = await expect_rpc_error(next_of(other))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
+    error = await expect_rpc_error(next_of(other))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
 
 
 async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new_report(root: Controller) -> None:

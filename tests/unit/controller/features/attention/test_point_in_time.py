@@ -78,12 +78,12 @@ async def test_kinds_that_cannot_be_derived_from_the_log_are_reported(root: Cont
 async def test_unavailable_times_and_domains_are_rejected(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     await create_nodes(root, "n1")
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))
-    code, info, text = await expect_rpc_error(root.stub.ListAttentionItems(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
-    assert "starts after the requested time" in text
+    error = await expect_rpc_error(root.stub.ListAttentionItems(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    assert "starts after the requested time" in error.message
     request.as_of_time.CopyFrom(await moment())
     for limit in ("MAX_HISTORICAL_NODES", "MAX_HISTORICAL_SUBJECTS"):
         with monkeypatch.context() as patched:
             patched.setattr(node_past, limit, 0)
-            code, info, _ = await expect_rpc_error(root.stub.ListAttentionItems(request))
-        assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
+            error = await expect_rpc_error(root.stub.ListAttentionItems(request))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")

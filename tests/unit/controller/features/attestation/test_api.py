@@ -57,9 +57,9 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def refuses(code: grpc.StatusCode, call: Any, **metadata: str) -> None:
-    found, info, text = await expect_rpc_error(call)
-    assert found == code, text
-    assert dict(info.metadata).items() >= metadata.items()
+    error = await expect_rpc_error(call)
+    assert error.code == code, error.message
+    assert dict(error.info.metadata).items() >= metadata.items()
 
 
 async def set_policy(controller: Controller, spec: Spec, **fields: Any) -> Any:

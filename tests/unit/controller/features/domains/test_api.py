@@ -45,20 +45,20 @@ async def test_domain_id_is_never_reused(root: Controller) -> None:
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/region-a"))
 
     spec = domain_pb2.DomainSpec(parent="global")
-    code, _, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
     )
 
-    assert code is grpc.StatusCode.ALREADY_EXISTS
+    assert error.code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_domain_requires_an_existing_parent(root: Controller) -> None:
     for parent, wanted in (("", grpc.StatusCode.INVALID_ARGUMENT), ("nowhere", grpc.StatusCode.FAILED_PRECONDITION)):
         spec = domain_pb2.DomainSpec(parent=parent)
-        code, _, _ = await expect_rpc_error(
+        error = await expect_rpc_error(
             root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="d1", spec=spec))
         )
-        assert code is wanted
+        assert error.code is wanted
 
 
 async def test_validate_only_returns_the_domain_without_writing_it(root: Controller) -> None:
@@ -70,15 +70,15 @@ async def test_validate_only_returns_the_domain_without_writing_it(root: Control
 
     assert reply.domain.spec.tags == ["x"]
     assert reply.domain.parent == "global"
-    code, _, _ = await expect_rpc_error(root.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/d1")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetDomain(domain_pb2.GetDomainRequest(name="domains/d1")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_parent_of_a_domain_cannot_be_changed(root: Controller) -> None:
     await create(root, "a")
     await create(root, "b")
 
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.UpdateDomain(
             domain_pb2.UpdateDomainRequest(
                 domain=domain_pb2.Domain(name="domains/b", spec=domain_pb2.DomainSpec(parent="a"))
@@ -86,7 +86,7 @@ async def test_parent_of_a_domain_cannot_be_changed(root: Controller) -> None:
         )
     )
 
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.parent")
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.parent")
 
 
 async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(root: Controller) -> None:
@@ -148,8 +148,8 @@ async def test_node_rules_are_inherited_unless_overridden(root: Controller) -> N
 async def test_domain_rules_are_validated(root: Controller, field: str, spec: domain_pb2.DomainSpec) -> None:
     changed = domain_pb2.Domain(name="domains/global", spec=spec)
     request = domain_pb2.UpdateDomainRequest(domain=changed)
-    code, info, _ = await expect_rpc_error(root.stub.UpdateDomain(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(root.stub.UpdateDomain(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_only_a_child_can_be_limited(root: Controller) -> None:
@@ -163,8 +163,8 @@ async def test_only_a_child_can_be_limited(root: Controller) -> None:
     for child in ("a", ""):
         await root.stub.UpdateDomain(limit(child))
     for other in ("typo", "a1"):
-        _, info, _ = await expect_rpc_error(root.stub.UpdateDomain(limit(other)))
-        assert info.metadata["field"] == "spec.child_limits[0].domain"
+        error = await expect_rpc_error(root.stub.UpdateDomain(limit(other)))
+        assert error.info.metadata["field"] == "spec.child_limits[0].domain"
 
 
 async def test_domain_without_its_own_controller_cannot_restrict_data(root: Controller) -> None:
@@ -176,8 +176,8 @@ async def test_domain_without_its_own_controller_cannot_restrict_data(root: Cont
         if expected is None:
             assert (await call).domain.spec.restricted_data == spec.restricted_data
         else:
-            code, info, _ = await expect_rpc_error(call)
-            assert (code, info.metadata["field"]) == (expected, "spec.restricted_data")
+            error = await expect_rpc_error(call)
+            assert (error.code, error.info.metadata["field"]) == (expected, "spec.restricted_data")
 
 
 async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
@@ -185,14 +185,14 @@ async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
     await create(root, "b", "a")
     delete_a = domain_pb2.DeleteDomainRequest(name="domains/a")
 
-    code, info, _ = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
-    assert (code, info.metadata["child"]) == (grpc.StatusCode.FAILED_PRECONDITION, "b")
+    error = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
+    assert (error.code, error.info.metadata["child"]) == (grpc.StatusCode.FAILED_PRECONDITION, "b")
 
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/b"))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain="a"))
-    code, _, message = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert "nodes" in message
+    error = await expect_rpc_error(root.stub.DeleteDomain(delete_a))
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
+    assert "nodes" in error.message
 
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
     await root.stub.DeleteDomain(delete_a)
@@ -201,9 +201,9 @@ async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
 
 
 async def test_root_cannot_be_deleted(root: Controller) -> None:
-    code, _, _ = await expect_rpc_error(root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global")))
+    error = await expect_rpc_error(root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global")))
 
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
 
 
 async def test_list_is_paginated_with_parents_before_children(root: Controller) -> None:
@@ -246,11 +246,11 @@ async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
     async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = domain_pb2.DomainSpec(parent="edge-a1")
 
-        code, info, _ = await expect_rpc_error(
+        error = await expect_rpc_error(
             zone.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="c1", spec=spec))
         )
 
-        assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
+        assert (error.code, error.info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
 
 
 async def test_remote_domain_is_only_as_fresh_as_the_last_update_from_its_controller(

@@ -102,8 +102,8 @@ async def test_time_before_the_log_starts_is_reported_as_unknown(
 
 async def test_invalid_period_is_rejected(root: Controller) -> None:
     request = availability_pb2.ReportAvailabilityRequest(end_time=timestamp(START_MS))
-    code, info, _ = await expect_rpc_error(root.stub.ReportAvailability(request).read())
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "start_time")
+    error = await expect_rpc_error(root.stub.ReportAvailability(request).read())
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "start_time")
     request.start_time.CopyFrom(request.end_time)
-    code, _, _ = await expect_rpc_error(root.stub.ReportAvailability(request).read())
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(root.stub.ReportAvailability(request).read())
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT

@@ -105,7 +105,7 @@ async def test_a_watch_adds_and_removes_a_domain_with_its_matching_node(fleet: C
 async def test_invalid_filter_is_rejected(root: Controller) -> None:
     for view, text in ((SUMMARY, "colour = red"), (None, "tags:lab")):
         request = domain_pb2.ListDomainsRequest(view=view, node_filter=text)
-        assert (await expect_rpc_error(root.stub.ListDomains(request)))[1].metadata["field"] == "node_filter"
+        assert (await expect_rpc_error(root.stub.ListDomains(request))).info.metadata["field"] == "node_filter"
 
 
 async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(tmp_path: Path) -> None:

@@ -80,5 +80,5 @@ async def test_invalid_requests_are_rejected(zone: Controller) -> None:
         (domain_pb2.GetDomainLagRequest(domain="nowhere"), grpc.StatusCode.NOT_FOUND),
         (domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=-1), grpc.StatusCode.INVALID_ARGUMENT),
     ):
-        code, _, _ = await expect_rpc_error(zone.stub.GetDomainLag(request))
-        assert code is expected
+        error = await expect_rpc_error(zone.stub.GetDomainLag(request))
+        assert error.code is expected

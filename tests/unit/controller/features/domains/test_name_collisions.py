@@ -144,8 +144,8 @@ async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Contr
         await wait_for_key(root, Key(domain, "bindings/b", ROLE_BINDING))
 
     move = node_pb2.MoveNodeRequest(name=GATEWAY, domain="free")
-    _, _, message = await expect_rpc_error(ours.stub.MoveNode(move, **BOB))
-    assert LEAVING in message
+    error = await expect_rpc_error(ours.stub.MoveNode(move, **BOB))
+    assert LEAVING in error.message
 
 
 async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(tree: ControllerTree) -> None:
@@ -173,8 +173,8 @@ async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node
     await tree["global"].replica.nodes.catch_up()
     spec = policy_pb2.PolicySpec(components=app("mine"))
     request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="pin", spec=spec)
-    _, _, message = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
-    assert LEAVING in message
+    error = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    assert LEAVING in error.message
 
 
 async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: ControllerTree) -> None:
@@ -187,9 +187,9 @@ async def test_reusing_a_request_id_from_another_zone_leaks_nothing(tree: Contro
     await wait_for_key(root, Key(OTHER, "policies/canary", POLICY))
     request.domain, request.policy_id = OURS, "own"
     await hand_to_root(tree)
-    _, info, message = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
-    assert info.reason == "REQUEST_ID_REUSED"
-    assert "canary" not in f"{info} {message}"
+    error = await expect_rpc_error(tree[OURS].stub.CreatePolicy(request, **ALICE))
+    assert error.info.reason == "REQUEST_ID_REUSED"
+    assert "canary" not in f"{error.info} {error.message}"
 
 
 async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(tree: ControllerTree) -> None:

@@ -179,12 +179,12 @@ async def test_historical_domain_matches_its_state_at_that_time(root: Controller
     domain = (await root.stub.GetDomain(ask)).domain
     listed = await root.stub.ListDomains(domain_pb2.ListDomainsRequest(as_of_time=then))
     ask.name = "domains/late"
-    code, _, _ = await expect_rpc_error(root.stub.GetDomain(ask))
+    error = await expect_rpc_error(root.stub.GetDomain(ask))
 
     assert domain.spec.display_name == ""
     assert domain.authority.record.master_of_record == "global-control"
     assert [domain.id for domain in listed.domains] == ["global", "region-a"]
-    assert code is grpc.StatusCode.NOT_FOUND
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_cached_summaries_match_freshly_computed_ones(root: Controller) -> None:

@@ -50,8 +50,8 @@ async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
 
 
 async def error_code_and_reason(call: Any) -> tuple[grpc.StatusCode, str]:
-    code, info, _ = await expect_rpc_error(call)
-    return code, info.reason
+    error = await expect_rpc_error(call)
+    return error.code, error.info.reason
 
 
 async def test_token_is_valid_for_one_certificate(zone: EnrollmentHarness, tmp_path: Path) -> None:
@@ -105,9 +105,9 @@ async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: E
     }
     for reason, (shown, node, request) in attempts.items():
         call = zone.join.Enroll(join_pb2.EnrollRequest(token=shown, node=node, request=request))
-        _, info, text = await expect_rpc_error(call)
-        assert info.reason == reason, text
-        assert secret not in text
+        error = await expect_rpc_error(call)
+        assert error.info.reason == reason, error.message
+        assert secret not in error.message
     await until(lambda: set(attempts) <= set(zone.audited_rejections()), "every refusal in the audit log")
     assert (await zone.enroll(token, "edge-7", key)).HasField("issued")
 
@@ -177,8 +177,8 @@ async def test_pending_enrollment_waits_for_user_approval(zone: EnrollmentHarnes
     issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
     assert isinstance(issued, IssuedChain)
     assert certificate_identity(issued.certificates[0]).kind is Kind.RELAY
-    code, info, _ = await expect_rpc_error(zone.stub.ApproveEnrollment(approval))
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    error = await expect_rpc_error(zone.stub.ApproveEnrollment(approval))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
 async def test_rejected_machine_receives_the_reason(zone: EnrollmentHarness) -> None:
@@ -188,9 +188,9 @@ async def test_rejected_machine_receives_the_reason(zone: EnrollmentHarness) -> 
         name=f"domains/{DOMAIN}/enrollments/edge-7", reason="not one of ours"
     )
     await zone.stub.RejectEnrollment(rejection)
-    _, info, text = await expect_rpc_error(zone.enroll(token, "edge-7", key))
-    assert info.reason == "ENROLLMENT_REJECTED"
-    assert "not one of ours" in text
+    error = await expect_rpc_error(zone.enroll(token, "edge-7", key))
+    assert error.info.reason == "ENROLLMENT_REJECTED"
+    assert "not one of ours" in error.message
 
 
 async def test_repeated_failures_are_rate_limited(zone: EnrollmentHarness) -> None:
@@ -375,8 +375,8 @@ async def test_arbitrary_input_returns_a_well_formed_status(
             zone.join.RecoverCertificate(join_pb2.RecoverCertificateRequest(**recovery)),
             zone.join.Enroll(join_pb2.EnrollRequest(token=token, node="edge-7", request=damaged)),
         ):
-            code, _, text = await expect_rpc_error(call)
-            assert code in CLEAN, text
+            error = await expect_rpc_error(call)
+            assert error.code in CLEAN, error.message
     assert not zone.audited("certificate.recovered")
     assert not zone.audited("certificate.enrolled")
     assert (await zone.enroll(token, "edge-7", key)).HasField("issued")

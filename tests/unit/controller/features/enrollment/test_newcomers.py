@@ -81,7 +81,7 @@ async def token_for(parent: EnrollmentHarness, kind: Any, **spec: Any) -> Token:
 
 
 async def reason_of(call: Any) -> str:
-    return str((await expect_rpc_error(call))[1].reason)
+    return str((await expect_rpc_error(call)).info.reason)
 
 
 def children(parent: EnrollmentHarness) -> dict[str, str]:
@@ -141,8 +141,8 @@ async def test_id_of_a_retired_child_cannot_be_reused(parent: EnrollmentHarness)
     for token, message in ((used, "has since been retired"), (spare, "is retired")):
         with pytest.raises(JoinRejected, match=message):
             await child.join(token)
-    _, _, text = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
-    assert "is retired" in text
+    error = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
+    assert "is retired" in error.message
 
 
 async def test_id_is_assigned_only_once(parent: EnrollmentHarness) -> None:
@@ -151,8 +151,8 @@ async def test_id_is_assigned_only_once(parent: EnrollmentHarness) -> None:
     [rejection] = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
     assert "ENROLLMENT_NAME_TAKEN" in str(rejection)
     for name in ("zone-1", DOMAIN):
-        code, _, _ = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
-        assert code == grpc.StatusCode.ALREADY_EXISTS
+        error = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(CONTROLLER, name=name)))
+        assert error.code == grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_the_holder_of_a_token_cannot_choose_the_domain(parent: EnrollmentHarness) -> None:
@@ -229,8 +229,8 @@ async def test_roles_limit_which_tokens_a_user_can_create(parent: EnrollmentHarn
         own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, name)).read()
         tls = ClientTls.from_credentials(own, own.controller_name())
         async with open_channel(federation.address(DOMAIN), (), tls) as channel:
-            code, _, _ = await expect_rpc_error(Stub(channel).CreateJoinToken(request))
-        assert code == grpc.StatusCode.PERMISSION_DENIED, name
+            error = await expect_rpc_error(Stub(channel).CreateJoinToken(request))
+        assert error.code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
 async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: EnrollmentHarness) -> None:
@@ -253,8 +253,8 @@ async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: Enro
 
 
 async def test_a_token_for_a_mistyped_domain_is_not_found(parent: EnrollmentHarness) -> None:
-    code, _, _ = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(NODE, "zone-l")))
-    assert code == grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(parent.stub.CreateJoinToken(request_for(NODE, "zone-l")))
+    assert error.code == grpc.StatusCode.NOT_FOUND
 
 
 async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Path) -> None:
@@ -272,8 +272,8 @@ async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Pa
 async def test_replica_tokens_require_rbac(parent: EnrollmentHarness) -> None:
     parent.replica.authorizer.enforced = False
     request = request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, name="r2")
-    _, _, text = await expect_rpc_error(parent.stub.CreateJoinToken(request))
-    assert "replica tokens require RBAC" in text
+    error = await expect_rpc_error(parent.stub.CreateJoinToken(request))
+    assert "replica tokens require RBAC" in error.message
 
 
 async def test_user_gets_one_certificate_per_token(parent: EnrollmentHarness) -> None:

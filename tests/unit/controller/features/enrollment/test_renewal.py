@@ -117,9 +117,9 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enr
         revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(stolen.leaf), reason="stolen")
     )
     assert revocation.revocation.spec.principal == "", "it was not issued here"
-    _, info, text = await expect_rpc_error(request_renewal(zone, taken, taken))
-    assert info.reason == "CERTIFICATE_REVOKED"
-    assert "was renewed from a certificate that was revoked" in text
+    error = await expect_rpc_error(request_renewal(zone, taken, taken))
+    assert error.info.reason == "CERTIFICATE_REVOKED"
+    assert "was renewed from a certificate that was revoked" in error.message
     # Of what was issued here it is known whose it is, by its fingerprint alone.
     spec = (
         await zone.stub.RevokeCertificate(
@@ -173,13 +173,13 @@ async def test_controller_renews_its_future_dated_certificate(tmp_path: Path, mo
 async def test_only_a_relay_can_forward_another_machines_renewal(zone: EnrollmentHarness) -> None:
     due, other = read(leaf(zone, "edge-7", DAY * 0.7)), read(leaf(zone, "edge-8", DAY * 0.7))
     relay = read(leaf(zone, "relay-1", DAY / 2, Kind.RELAY))
-    code, info, text = await expect_rpc_error(request_renewal(zone, other, due))
-    assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "IDENTITY_MISMATCH")
-    assert "node:edge-8 is not allowed to renew the certificate of node:edge-7" in text
-    _, info, _ = await expect_rpc_error(request_renewal(zone, relay, due, signer=relay.key))
-    assert info.reason == "RENEWAL_PROOF_INVALID"
-    _, info, _ = await expect_rpc_error(request_renewal(zone, None, due))
-    assert info.reason == "ACCESS_DENIED"
+    error = await expect_rpc_error(request_renewal(zone, other, due))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "IDENTITY_MISMATCH")
+    assert "node:edge-8 is not allowed to renew the certificate of node:edge-7" in error.message
+    error = await expect_rpc_error(request_renewal(zone, relay, due, signer=relay.key))
+    assert error.info.reason == "RENEWAL_PROOF_INVALID"
+    error = await expect_rpc_error(request_renewal(zone, None, due))
+    assert error.info.reason == "ACCESS_DENIED"
     assert (await request_renewal(zone, relay, due)).issued.certificates
     assert (await request_renewal(zone, due, due)).issued.certificates
 
@@ -214,8 +214,8 @@ async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
     write_identity(tmp_path, to_pem(key), (issued, *below.intermediates))
     write_roots(tmp_path, below.certificates[-1:])
     old = read(tmp_path)
-    _, info, text = await expect_rpc_error(request_renewal(zone, old, old))
-    assert info.reason == "RENEWAL_WRONG_DOMAIN", text
+    error = await expect_rpc_error(request_renewal(zone, old, old))
+    assert error.info.reason == "RENEWAL_WRONG_DOMAIN", error.message
     assert not zone.audited("certificate.renewed")
 
 
@@ -228,11 +228,11 @@ async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: Enrollment
 
 async def test_renewals_are_rate_limited(zone: EnrollmentHarness) -> None:
     young = read(leaf(zone, "young", DAY / 10))
-    assert (await expect_rpc_error(request_renewal(zone, young, young)))[1].reason == "RENEWAL_TOO_EARLY"
+    assert (await expect_rpc_error(request_renewal(zone, young, young))).info.reason == "RENEWAL_TOO_EARLY"
     due = read(leaf(zone, "due", DAY * 0.7))
     for _ in range(6):
         await request_renewal(zone, due, due)
-    assert (await expect_rpc_error(request_renewal(zone, due, due)))[1].reason == "RENEWAL_TOO_EARLY"
+    assert (await expect_rpc_error(request_renewal(zone, due, due))).info.reason == "RENEWAL_TOO_EARLY"
 
 
 async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(

@@ -55,8 +55,8 @@ async def order(zone: EnrollmentHarness, presented: Credentials) -> str:
     try:
         return str((await call).order)
     except grpc.aio.AioRpcError:
-        _, info, _ = await expect_rpc_error(call)
-        return str(info.reason)
+        error = await expect_rpc_error(call)
+        return str(error.info.reason)
 
 
 def confirmation(presented: Credentials, key: TlsKey, order: str) -> join_pb2.ConfirmWipeRequest:
@@ -90,8 +90,8 @@ async def test_confirmation_is_accepted_once_and_only_for_its_order(zone: Enroll
         confirmation(lost, lost.key, of_other),
         confirmation(other, other.key, ordered),
     ):
-        _, info, _ = await expect_rpc_error(zone.join.ConfirmWipe(forged))
-        assert info.reason == "WIPE_PROOF_INVALID"
+        error = await expect_rpc_error(zone.join.ConfirmWipe(forged))
+        assert error.info.reason == "WIPE_PROOF_INVALID"
     assert (await lifecycle(zone, "edge-7")).wipe_not_confirmed
 
     for _ in range(2):  # The first answer may have been lost.

@@ -49,18 +49,16 @@ async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
 async def test_explicit_domain_must_contain_both_endpoints(root: Controller) -> None:
     await create_sample_fleet(root)
     assert (await create_relationship(root, relationship_spec("n1", "n2"), domain="global")).domain == "global"
-    code, info, message = await expect_rpc_error(
-        create_relationship(root, relationship_spec("n1", "n3"), domain="zone-1")
-    )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
-    assert "zone-2" in message
+    error = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n3"), domain="zone-1"))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
+    assert "zone-2" in error.message
 
 
 async def test_duplicate_edge_requires_a_different_id(root: Controller) -> None:
     await create_sample_fleet(root)
     first = await create_relationship(root, relationship_spec("n1", "n2"))
-    code, info, _ = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n2")))
-    assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, first.name)
+    error = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n2")))
+    assert (error.code, error.info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, first.name)
     other = await create_relationship(root, relationship_spec("n1", "n2"), relationship_id="backup")
     assert other.name == "domains/zone-1/relationships/backup"
     assert (await create_relationship(root, relationship_spec("n1", "n2", MEDIA))).name != first.name
@@ -87,15 +85,15 @@ async def test_invalid_edge_error_identifies_the_field(
     root: Controller, spec: graph_pb2.RelationshipSpec, field: str
 ) -> None:
     await create_sample_fleet(root)
-    code, info, _ = await expect_rpc_error(create_relationship(root, spec))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(create_relationship(root, spec))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_missing_endpoint_returns_not_found(root: Controller) -> None:
     await create_sample_fleet(root)
-    code, info, message = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n9")))
-    assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
-    assert "specify the domain" in message
+    error = await expect_rpc_error(create_relationship(root, relationship_spec("n1", "n9")))
+    assert (error.code, error.info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
+    assert "specify the domain" in error.message
 
 
 async def test_membership_edge_must_point_to_a_cluster(root: Controller) -> None:
@@ -117,26 +115,26 @@ async def test_update_preserves_endpoints_and_honors_etag_and_mask(root: Control
     new = (await root.stub.UpdateRelationship(request)).relationship
     assert (new.spec.description, list(new.spec.tags)) == ("new", ["core"])
     assert new.etag != old.etag
-    code, info, _ = await expect_rpc_error(root.stub.UpdateRelationship(request))
-    assert (code, info.metadata["etag"]) == (grpc.StatusCode.ABORTED, new.etag)
+    error = await expect_rpc_error(root.stub.UpdateRelationship(request))
+    assert (error.code, error.info.metadata["etag"]) == (grpc.StatusCode.ABORTED, new.etag)
     moved = graph_pb2.UpdateRelationshipRequest(
         relationship=graph_pb2.Relationship(name=old.name, spec=graph_pb2.RelationshipSpec(to_node="n3"), etag=new.etag)
     )
-    code, _, message = await expect_rpc_error(root.stub.UpdateRelationship(moved))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "endpoints are immutable" in message
+    error = await expect_rpc_error(root.stub.UpdateRelationship(moved))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "endpoints are immutable" in error.message
 
 
 async def test_id_of_a_deleted_edge_can_be_reused(root: Controller) -> None:
     await create_sample_fleet(root)
     made = await create_relationship(root, relationship_spec("n1", "n2"))
     stale = graph_pb2.DeleteRelationshipRequest(name=made.name, etag="other")
-    code, _, _ = await expect_rpc_error(root.stub.DeleteRelationship(stale))
-    assert code is grpc.StatusCode.ABORTED
+    error = await expect_rpc_error(root.stub.DeleteRelationship(stale))
+    assert error.code is grpc.StatusCode.ABORTED
     reply = await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     assert reply.receipt.domain == "zone-1"
-    code, _, _ = await expect_rpc_error(root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name)))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=made.name)))
+    assert error.code is grpc.StatusCode.NOT_FOUND
     assert (await create_relationship(root, relationship_spec("n1", "n2"))).name == made.name
 
 
@@ -191,10 +189,10 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
         if not token:
             break
     assert paged == ["three", "one", "two"]
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.ListRelationships(graph_pb2.ListRelationshipsRequest(vertex="controllers/x"))
     )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "vertex")
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "vertex")
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name="domains/zone-1/relationships/two"))
     assert await names(root, vertex="nodes/n2") == ["one"]
 
@@ -247,5 +245,5 @@ async def test_write_is_rejected_without_a_link_or_autonomy(tmp_path: Path) -> N
     autonomy = authority_pb2.Autonomy()
     async with serve_zone(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)
-        _, info, _ = await expect_rpc_error(create_relationship(zone, spec, domain="edge-a1"))
-        assert info.reason == "NOT_MASTER_OF_RECORD"
+        error = await expect_rpc_error(create_relationship(zone, spec, domain="edge-a1"))
+        assert error.info.reason == "NOT_MASTER_OF_RECORD"

@@ -110,8 +110,8 @@ async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
             break
     assert vertices == list(whole.vertices)
     assert edges == list(whole.edges)
-    code, _, _ = await expect_rpc_error(around(root, depth=4, page_token=page.next_page_token or "x"))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(around(root, depth=4, page_token=page.next_page_token or "x"))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
@@ -128,14 +128,14 @@ async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
     ],
 )
 async def test_invalid_queries_are_rejected(root: Controller, fields: dict[str, Any], field: str) -> None:
-    code, info, _ = await expect_rpc_error(around(root, **fields))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(around(root, **fields))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_an_unknown_vertex_is_not_found(root: Controller) -> None:
     for vertex in ("nodes/x", "domains/x", "controllers/x", "trust-domains/x"):
-        code, info, _ = await expect_rpc_error(around(root, vertex))
-        assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, vertex)
+        error = await expect_rpc_error(around(root, vertex))
+        assert (error.code, error.info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, vertex)
 
 
 async def test_edge_health_is_derived_from_both_endpoints(root: Controller) -> None:
@@ -240,10 +240,10 @@ async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative
     second = await root.stub.GetImpact(only)
     assert [i.vertex for i in second.impacts] == ["nodes/n2"]
     assert not second.next_page_token
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.GetImpact(graph_pb2.GetImpactRequest(vertex="nodes/core", edge_types=[graph_pb2.EDGE_TYPE_CONTAINS]))
     )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
 
 
 async def test_domain_failure_includes_all_its_members(root: Controller) -> None:
@@ -271,8 +271,8 @@ async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) 
     request.max_paths = 1
     assert len((await root.stub.FindPaths(request)).paths) == 1
     request.max_paths = 17
-    code, info, _ = await expect_rpc_error(root.stub.FindPaths(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
+    error = await expect_rpc_error(root.stub.FindPaths(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
 
 
 async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(tmp_path: Path) -> None:
@@ -345,5 +345,5 @@ async def test_historical_graph_matches_its_state_at_that_time(root: Controller)
     assert list(past.edges) == list(before.edges)
     of_node = await around(root, "nodes/n2", depth=1, as_of_time=then)
     assert ("nodes/n1", "nodes/n2", "SIGNALING") in edges_of(of_node)
-    code, _, _ = await expect_rpc_error(around(root, "domains/nowhere", as_of_time=then))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(around(root, "domains/nowhere", as_of_time=then))
+    assert error.code is grpc.StatusCode.NOT_FOUND

@@ -98,12 +98,12 @@ async def test_tokens_from_other_watches_are_rejected(root: Controller) -> None:
     await create_sample_fleet(root)
     first = await until_bookmark(watch_graph(root))
     token = first[-1].bookmark.resume_token
-    code, info, _ = await expect_rpc_error(until_bookmark(watch_graph(root, token, depth=3)))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
-    code, info, _ = await expect_rpc_error(until_bookmark(watch_graph(root, "bogus")))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "resume_token")
-    code, _, _ = await expect_rpc_error(until_bookmark(watch_graph(root, root="nodes/nobody")))
-    assert code == grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(until_bookmark(watch_graph(root, token, depth=3)))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
+    error = await expect_rpc_error(until_bookmark(watch_graph(root, "bogus")))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "resume_token")
+    error = await expect_rpc_error(until_bookmark(watch_graph(root, root="nodes/nobody")))
+    assert error.code == grpc.StatusCode.NOT_FOUND
 
 
 async def test_large_graph_is_truncated_and_flagged(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:

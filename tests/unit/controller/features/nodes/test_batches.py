@@ -95,8 +95,8 @@ async def test_client_request_id_cannot_collide_with_a_batch_item_id(root: Contr
     single.request_id = "b-1/n0"
     assert not (await root.stub.UpdateNode(single)).receipt.repeated_request
     single.request_id = item_request_id("b-1", "n0")
-    code, _, _ = await expect_rpc_error(root.stub.UpdateNode(single))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(root.stub.UpdateNode(single))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_callers_see_their_original_batch_request_id(root: Controller) -> None:
@@ -129,11 +129,9 @@ async def test_retried_batch_generates_the_same_ids(root: Controller) -> None:
 
 async def test_empty_oversized_or_duplicate_node_batch_is_rejected(root: Controller) -> None:
     for items in ([], creations(MAX_ITEMS + 1), [*creations(2), *creations(1)]):
-        code, info, _ = await expect_rpc_error(
-            root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
-        )
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
-        assert info.metadata["field"].startswith("items")
+        error = await expect_rpc_error(root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items)))
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+        assert error.info.metadata["field"].startswith("items")
     assert not list(root.replica.state.iter_subjects("global", "nodes"))
 
 
@@ -156,8 +154,8 @@ async def test_item_with_a_batch_level_field_is_rejected(root: Controller, field
 
     assert [r.status.code for r in reply.results] == [code_pb2.INVALID_ARGUMENT, code_pb2.OK]
     assert next(iter(field)) in reply.results[0].status.message
-    code, _, _ = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n0")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n0")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_large_items_are_split_into_submissions_that_fit_the_log(root: Controller) -> None:

@@ -197,16 +197,16 @@ async def test_invalid_waiver_is_rejected(
         "reason": "r",
         "expire_time": soon(),
     } | fields
-    found, info, _ = await expect_rpc_error(root_with_drift.stub.WaiveDrift(node_pb2.WaiveDriftRequest(**given)))
-    assert (found, info.metadata.get("field", "")) == (code, field)
+    error = await expect_rpc_error(root_with_drift.stub.WaiveDrift(node_pb2.WaiveDriftRequest(**given)))
+    assert (error.code, error.info.metadata.get("field", "")) == (code, field)
     assert not (await node(root_with_drift, "old")).drift_waivers
 
 
 async def test_missing_waiver_cannot_be_revoked(root_with_drift: Controller) -> None:
     request = node_pb2.RevokeDriftWaiverRequest(name="nodes/old", field="components.app.target_version")
-    code, _, text = await expect_rpc_error(root_with_drift.stub.RevokeDriftWaiver(request))
-    assert code == grpc.StatusCode.NOT_FOUND
-    assert "waived fields: none" in text
+    error = await expect_rpc_error(root_with_drift.stub.RevokeDriftWaiver(request))
+    assert error.code == grpc.StatusCode.NOT_FOUND
+    assert "waived fields: none" in error.message
 
 
 async def test_a_waiver_moves_with_its_node(root_with_drift: Controller) -> None:
@@ -257,8 +257,8 @@ async def test_policy_rules_are_validated_before_the_write(root: Controller) -> 
     endless.drift_rules.defaults.update({"a": float("inf")})
     for spec in (wrong, endless):
         request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p", spec=spec)
-        code, _, _ = await expect_rpc_error(root.stub.CreatePolicy(request))
-        assert code == grpc.StatusCode.INVALID_ARGUMENT
+        error = await expect_rpc_error(root.stub.CreatePolicy(request))
+        assert error.code == grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(root_with_drift: Controller) -> None:

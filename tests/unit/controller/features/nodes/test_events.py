@@ -296,10 +296,10 @@ async def test_invalid_queries_are_rejected(active: Controller, monkeypatch: pyt
         "end_time": {"start_time": timestamp(2), "end_time": timestamp(1)},
     }
     for field, query in questions.items():
-        code, info, _ = await expect_rpc_error(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(active.stub.ListEvents(node_pb2.ListEventsRequest(**query)))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     monkeypatch.setattr(fleet_events, "MAX_NODES", 0)
-    assert (await expect_rpc_error(list_all_events(active)))[1].reason == "HISTORY_QUERY_TOO_LARGE"
+    assert (await expect_rpc_error(list_all_events(active))).info.reason == "HISTORY_QUERY_TOO_LARGE"
 
 
 async def test_refreshing_the_phases_of_a_node_does_not_reread_its_routine_reports(active: Controller) -> None:

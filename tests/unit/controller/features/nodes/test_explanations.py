@@ -154,9 +154,9 @@ async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(upgr
         assert reply.chain[0].note.partition(":")[0] in ("", governed)
     for field, value in (("version.agent", "1.4"), ("target_version.agent", "1.5")):
         assert (await explain(upgraded, field)).value.string_value == value
-    assert "one of: agent, app" in (await expect_rpc_error(explain(upgraded, "target_version")))[2]
-    code, info, _ = await expect_rpc_error(explain(upgraded, 'components.app.configuration.stir."a'))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
+    assert "one of: agent, app" in (await expect_rpc_error(explain(upgraded, "target_version"))).message
+    error = await expect_rpc_error(explain(upgraded, 'components.app.configuration.stir."a'))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 
 
 async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(upgraded: Controller) -> None:
@@ -228,6 +228,6 @@ async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -
 async def test_unknown_field_is_rejected_with_a_list_of_valid_fields(upgraded: Controller) -> None:
     for field in ("", "colour", "spec.colour"):
         request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
-        code, info, text = await expect_rpc_error(upgraded.stub.ExplainNode(request))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
-        assert "is not a node field" in text
+        error = await expect_rpc_error(upgraded.stub.ExplainNode(request))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
+        assert "is not a node field" in error.message

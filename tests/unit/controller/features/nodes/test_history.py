@@ -113,10 +113,8 @@ async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) 
     received = [e.receive_time.ToNanoseconds() for e in reports]
     wanted = [t for t in received if received[1] <= t < received[0]]
     assert [e.receive_time.ToNanoseconds() for e in within] == wanted
-    code, info, _ = await expect_rpc_error(
-        upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"]))
-    )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
+    error = await expect_rpc_error(upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"])))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
 async def test_local_node_events_appear_only_in_history(upgraded: Controller) -> None:
@@ -152,8 +150,8 @@ async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
 
 async def test_forged_page_token_is_rejected(upgraded: Controller) -> None:
     request = node_pb2.ListEventsRequest(node="n1", page_token="made-up")
-    code, info, _ = await expect_rpc_error(upgraded.stub.ListEvents(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
+    error = await expect_rpc_error(upgraded.stub.ListEvents(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
 async def test_historical_node_can_be_read(root: Controller) -> None:
@@ -187,14 +185,14 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
 
 async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
-    code, _, _ = await expect_rpc_error(upgraded.stub.GetNode(before))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(upgraded.stub.GetNode(before))
+    assert error.code is grpc.StatusCode.NOT_FOUND
     ahead = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=int(time.time()) + 3600))
-    code, info, _ = await expect_rpc_error(upgraded.stub.GetNode(ahead))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
+    error = await expect_rpc_error(upgraded.stub.GetNode(ahead))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
     monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
-    code, info, _ = await expect_rpc_error(upgraded.stub.GetNode(before))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    error = await expect_rpc_error(upgraded.stub.GetNode(before))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
 
 
 @seeds(1, thorough=3)
@@ -289,14 +287,14 @@ async def test_historical_list_that_is_too_large_or_too_old_is_rejected(
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
     assert not (await upgraded.stub.ListNodes(request)).nodes
     monkeypatch.setattr(node_past, "MAX_PREFETCH_BYTES", 1)
-    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     monkeypatch.setattr(node_past, "MAX_HISTORICAL_NODES", 0)
-    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
     request.as_of_time.FromSeconds(int(time.time()) + 3600)
-    code, info, _ = await expect_rpc_error(upgraded.stub.ListNodes(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
 
 
 def _all_nodes(state: Any, now_ms: int) -> dict[str, node_pb2.Node]:

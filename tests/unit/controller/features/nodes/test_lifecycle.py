@@ -86,11 +86,11 @@ async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(cont
 
 
 async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(controller: Controller) -> None:
-    code, info, message = await expect_rpc_error(controller.stub.TransitionNode(transition_request("ACTIVATE")))
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert info.metadata["state"] == "PROVISIONING"
-    assert "ENROLL" in info.metadata["legal"].split(", ")
-    assert "ENROLL" in message
+    error = await expect_rpc_error(controller.stub.TransitionNode(transition_request("ACTIVATE")))
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
+    assert error.info.metadata["state"] == "PROVISIONING"
+    assert "ENROLL" in error.info.metadata["legal"].split(", ")
+    assert "ENROLL" in error.message
     assert len(await timeline(controller)) == 1
 
 
@@ -104,14 +104,14 @@ async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(controll
     ],
 )
 async def test_invalid_input_error_identifies_the_field(controller: Controller, request_: Any, field: str) -> None:
-    code, info, _ = await expect_rpc_error(controller.stub.TransitionNode(request_))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    error = await expect_rpc_error(controller.stub.TransitionNode(request_))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_transitions_support_etags_retries_and_validate_only(controller: Controller) -> None:
     stale = transition_request("ENROLL", etag="stale")
-    code, _, _ = await expect_rpc_error(controller.stub.TransitionNode(stale))
-    assert code is grpc.StatusCode.ABORTED
+    error = await expect_rpc_error(controller.stub.TransitionNode(stale))
+    assert error.code is grpc.StatusCode.ABORTED
     tried = await controller.stub.TransitionNode(transition_request("ENROLL", validate_only=True))
     assert tried.node.lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_ENROLLED
     assert not tried.HasField("receipt")

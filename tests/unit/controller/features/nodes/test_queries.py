@@ -73,8 +73,8 @@ async def test_order_is_consistent_across_pages_and_bound_to_the_token(root: Con
     assert [*ids(first), *ids(second)] == ["b", "a", "c", "d"]
     assert not second.next_page_token
     request.order_by = "version"
-    code, info, _ = await expect_rpc_error(root.stub.ListNodes(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
+    error = await expect_rpc_error(root.stub.ListNodes(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
 async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(root: Controller) -> None:
@@ -116,13 +116,13 @@ async def test_listed_drift_matches_get_without_the_details(root: Controller) ->
 async def test_invalid_filter_or_order_error_identifies_the_field(root: Controller) -> None:
     for query in ({"filter": "colour = red"}, {"order_by": "colour"}):
         request = node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
-        code, info, text = await expect_rpc_error(root.stub.ListNodes(request))
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
-        assert info.metadata["field"] in query
-        assert "colour" in text
+        error = await expect_rpc_error(root.stub.ListNodes(request))
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+        assert error.info.metadata["field"] in query
+        assert "colour" in error.message
     watch = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="("))
-    code, _, _ = await expect_rpc_error(watch.read())
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(watch.read())
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_filtered_watch_reports_nodes_that_start_or_stop_matching(root: Controller) -> None:
@@ -200,8 +200,8 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
     assert (await root.stub.CountNodes(request)).groups[0].counts.node_count == 3
 
     request.group_by = "colour"
-    code, info, _ = await expect_rpc_error(root.stub.CountNodes(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "group_by")
+    error = await expect_rpc_error(root.stub.CountNodes(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "group_by")
 
 
 async def test_each_component_can_be_listed_filtered_and_sorted(root: Controller) -> None:

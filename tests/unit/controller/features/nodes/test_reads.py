@@ -55,8 +55,8 @@ async def test_token_from_another_query_is_rejected(root: Controller) -> None:
         node_pb2.ListNodesRequest(filter="tags:x", page_token=reply.next_page_token),
         node_pb2.ListNodesRequest(page_token="made-up"),
     ):
-        code, info, _ = await expect_rpc_error(root.stub.ListNodes(request))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
+        error = await expect_rpc_error(root.stub.ListNodes(request))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
 async def test_all_filters_must_match(root: Controller) -> None:
@@ -92,8 +92,8 @@ async def test_hardware_is_found_by_serial_and_by_batch(root: Controller) -> Non
     assert await ids(root, filter="hardware.serial != S-1") == ["b", "c", "virtual"]
     assert await ids(root, filter="hardware.batch_id = B-1") == ["a", "b"]
     for query in ({"filter": "hardware.serial > S"}, {"order_by": "hardware.serial"}):
-        code, _, _ = await expect_rpc_error(ids(root, **query))
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
+        error = await expect_rpc_error(ids(root, **query))
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_subtree_is_included_on_request(root: Controller) -> None:
@@ -111,10 +111,10 @@ async def test_subtree_is_included_on_request(root: Controller) -> None:
 
 
 async def test_negative_page_size_and_unknown_domain_are_rejected(root: Controller) -> None:
-    code, info, _ = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
-    code, _, _ = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
+    error = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller) -> None:
@@ -164,8 +164,8 @@ async def test_missing_blob_returns_not_found(root: Controller) -> None:
         ("sha256:zz", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         stream = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
-        code, _, _ = await expect_rpc_error(stream.read())
-        assert code is wanted
+        error = await expect_rpc_error(stream.read())
+        assert error.code is wanted
 
 
 async def test_read_mask_of_a_list_applies_to_each_node(root: Controller) -> None:

@@ -135,11 +135,11 @@ async def test_token_from_another_watch_or_log_returns_out_of_range(root: Contro
     stream.cancel()
 
     other = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="tags:x", resume_token=token))
-    code, info, _ = await expect_rpc_error(other.read())
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
+    error = await expect_rpc_error(other.read())
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
     made_up = root.stub.WatchNodes(node_pb2.WatchNodesRequest(resume_token="made-up"))
-    code, _, _ = await expect_rpc_error(made_up.read())
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(made_up.read())
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_changes_outside_the_read_mask_are_omitted(root: Controller) -> None:

@@ -50,9 +50,9 @@ async def test_id_is_never_reused(root: Controller) -> None:
     await create(root)
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
 
-    code, info, _ = await expect_rpc_error(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1")))
+    error = await expect_rpc_error(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1")))
 
-    assert (code, info.reason) == (grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS")
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS")
 
 
 async def test_generated_id_is_stable_across_retries(root: Controller) -> None:
@@ -76,8 +76,8 @@ async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(ro
     assert reply.node.spec.region == "north"
     assert not reply.HasField("receipt")
     assert root.replica.state.next_offset == before
-    code, _, _ = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_invalid_field_is_reported(root: Controller) -> None:
@@ -104,10 +104,10 @@ async def test_invalid_field_is_reported(root: Controller) -> None:
             "desired_state",
         ),
     ):
-        code, info, message = await expect_rpc_error(root.stub.CreateNode(request))
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
-        assert info.metadata["field"] == field
-        assert field in message
+        error = await expect_rpc_error(root.stub.CreateNode(request))
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+        assert error.info.metadata["field"] == field
+        assert field in error.message
 
 
 async def test_update_changes_only_masked_fields(root: Controller) -> None:
@@ -138,9 +138,9 @@ async def test_mask_with_an_immutable_field_is_rejected_with_its_path(
 ) -> None:
     await create(root)
     request = node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1"), update_mask=FieldMask(paths=[path]))
-    code, info, message = await expect_rpc_error(root.stub.UpdateNode(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "update_mask")
-    assert problem in message
+    error = await expect_rpc_error(root.stub.UpdateNode(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "update_mask")
+    assert problem in error.message
 
 
 async def test_update_without_mask_changes_the_fields_that_are_set(root: Controller) -> None:
@@ -163,20 +163,20 @@ async def test_stale_etag_is_rejected_with_the_current_etag(root: Controller) ->
         )
     )
 
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.UpdateNode(
             node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", etag=old.etag, spec=node_pb2.NodeSpec()))
         )
     )
 
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
-    assert info.metadata["etag"] == new.node.etag != old.etag
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    assert error.info.metadata["etag"] == new.node.etag != old.etag
 
 
 async def test_a_version_without_a_component_is_rejected(root: Controller) -> None:
-    _, info, message = await expect_rpc_error(create(root, desired_state={"target_version": "2"}))
-    assert info.metadata["field"] == "desired_state.target_version"
-    assert "components.NAME.target_version" in message
+    error = await expect_rpc_error(create(root, desired_state={"target_version": "2"}))
+    assert error.info.metadata["field"] == "desired_state.target_version"
+    assert "components.NAME.target_version" in error.message
 
 
 async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Controller) -> None:
@@ -226,8 +226,8 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
     cleared = (await change(["desired_state.components"])).node.desired_state
     assert cleared == node_pb2.DesiredState(policy="base")
 
-    code, info, _ = await expect_rpc_error(change())
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
+    error = await expect_rpc_error(change())
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
 
 
 async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None:
@@ -244,11 +244,9 @@ async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None
 async def test_request_id_reused_for_a_different_request_is_rejected(root: Controller) -> None:
     await create(root, "n1", request_id="r-1")
 
-    code, info, _ = await expect_rpc_error(
-        root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1"))
-    )
+    error = await expect_rpc_error(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2", request_id="r-1")))
 
-    assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
+    assert (error.code, error.info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
 async def test_retried_deletion_returns_the_original_result(root: Controller) -> None:
@@ -259,17 +257,15 @@ async def test_retried_deletion_returns_the_original_result(root: Controller) ->
     again = await root.stub.DeleteNode(request)
 
     assert again.receipt.repeated_request
-    code, _, _ = await expect_rpc_error(root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_unknown_durability_level_is_rejected(root: Controller) -> None:
-    code, _, message = await expect_rpc_error(
-        root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", durable_at="edge-a1"))
-    )
+    error = await expect_rpc_error(root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", durable_at="edge-a1")))
 
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "durable_at" in message
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "durable_at" in error.message
 
 
 async def test_read_mask_omits_other_fields(root: Controller) -> None:
@@ -280,10 +276,10 @@ async def test_read_mask_omits_other_fields(root: Controller) -> None:
     )
 
     assert reply.node == node_pb2.Node(id="n1", spec=node_pb2.NodeSpec(region="north"))
-    code, info, _ = await expect_rpc_error(
+    error = await expect_rpc_error(
         root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1", read_mask=FieldMask(paths=["nonsense"])))
     )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "read_mask")
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "read_mask")
 
 
 async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Controller) -> None:
@@ -304,10 +300,8 @@ async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Cont
     assert again.receipt.repeated_request
     listed = await root.stub.ListNodes(node_pb2.ListNodesRequest(domain="edge-a1"))
     assert not listed.nodes
-    code, info, _ = await expect_rpc_error(
-        root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2"))
-    )
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
+    error = await expect_rpc_error(root.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="edge-a2")))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
 
 
 async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -> None:
@@ -327,13 +321,13 @@ async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -
         assert allowed.node.unconfirmed
         assert not allowed.node.authority.HasField("last_authoritative_update_time")
         for desired in (node_pb2.DesiredState(components=app("v2")), both):
-            code, info, _ = await expect_rpc_error(
+            error = await expect_rpc_error(
                 zone.stub.UpdateNode(
                     node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", desired_state=desired))
                 )
             )
-            assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
-            assert info.metadata["permission"] == "can_deploy_versions"
+            assert (error.code, error.info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
+            assert error.info.metadata["permission"] == "can_deploy_versions"
 
 
 async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: Path) -> None:

@@ -43,12 +43,12 @@ async def test_created_policy_records_its_author(root: Controller) -> None:
 
 async def test_duplicate_id_is_rejected_and_a_deleted_id_can_be_reused(root: Controller) -> None:
     await create(root)
-    code, info, _ = await expect_rpc_error(create(root))
-    assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, NAME)
+    error = await expect_rpc_error(create(root))
+    assert (error.code, error.info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, NAME)
 
     await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name=NAME))
-    code, _, _ = await expect_rpc_error(root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME)))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=NAME)))
+    assert error.code is grpc.StatusCode.NOT_FOUND
     assert (await create(root)).spec.version == "v1"
 
 
@@ -57,8 +57,8 @@ async def test_labels_are_limited_on_every_resource(root: Controller) -> None:
     update = policy_pb2.UpdatePolicyRequest(policy=labelled)
     assert (await root.stub.UpdatePolicy(update)).policy.spec.labels == {"team": "core"}
     update.policy.spec.labels.update({str(number): "" for number in range(64)})
-    code, info, _ = await expect_rpc_error(root.stub.UpdatePolicy(update))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.labels")
+    error = await expect_rpc_error(root.stub.UpdatePolicy(update))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.labels")
 
 
 async def test_stale_etag_is_rejected(root: Controller) -> None:
@@ -68,10 +68,10 @@ async def test_stale_etag_is_rejected(root: Controller) -> None:
     )
     new = (await root.stub.UpdatePolicy(update)).policy
 
-    code, info, _ = await expect_rpc_error(root.stub.UpdatePolicy(update))
+    error = await expect_rpc_error(root.stub.UpdatePolicy(update))
 
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
-    assert info.metadata["etag"] == new.etag
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    assert error.info.metadata["etag"] == new.etag
     assert new.spec.version == "v2"
 
 
@@ -149,8 +149,8 @@ async def test_invalid_field_is_reported(root: Controller) -> None:
             "spec.tags[0]",
         ),
     ):
-        code, info, _ = await expect_rpc_error(root.stub.CreatePolicy(request))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(root.stub.CreatePolicy(request))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_policies_are_listed_by_name_in_pages(root: Controller) -> None:
@@ -242,12 +242,12 @@ async def test_policy_with_a_version_needs_both_permissions(tmp_path: Path) -> N
         )
 
         reply = await zone.stub.CreatePolicy(plain)
-        code, info, _ = await expect_rpc_error(zone.stub.CreatePolicy(versioned))
+        error = await expect_rpc_error(zone.stub.CreatePolicy(versioned))
 
         assert reply.policy.unconfirmed
         assert reply.receipt.unconfirmed
-        assert code is grpc.StatusCode.FAILED_PRECONDITION
-        assert info.metadata["permission"] == "can_deploy_versions"
+        assert error.code is grpc.StatusCode.FAILED_PRECONDITION
+        assert error.info.metadata["permission"] == "can_deploy_versions"
 
 
 async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path) -> None:

@@ -138,8 +138,8 @@ async def test_ambiguous_version_order_is_not_called_a_downgrade(controller: Con
 
 
 async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(controller: Controller) -> None:
-    _, info, _ = await expect_rpc_error(publish(controller, "3.0", " "))
-    assert info.metadata["field"] == "spec.irreversible_reason"
+    error = await expect_rpc_error(publish(controller, "3.0", " "))
+    assert error.info.metadata["field"] == "spec.irreversible_reason"
     await publish(controller, "3.0", "it migrates")
     await add(controller, "n1")
     await add(controller, "migrated", "3.0")

@@ -106,9 +106,9 @@ async def test_an_invalid_strategy_is_rejected_and_changes_nothing(
 ) -> None:
     await start_rollout(controller)
     before = await revisions(controller)
-    code, _, text = await expect_rpc_error(edit_policy(controller, components=app("3"), strategy={field: value}))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert f"spec.strategy.{field}" in text
+    error = await expect_rpc_error(edit_policy(controller, components=app("3"), strategy={field: value}))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert f"spec.strategy.{field}" in error.message
     assert await revisions(controller) == before
 
 
@@ -118,7 +118,7 @@ async def test_a_changed_release_pauses_the_revision_until_a_retry(controller: C
     [paused] = await revisions(controller)
     assert paused.state == policy_pb2.REVISION_STATE_PAUSED
     assert "rollout retry zone/r1" in paused.reason
-    assert "has changed" in (await expect_rpc_error(approve(controller)))[2]
+    assert "has changed" in (await expect_rpc_error(approve(controller))).message
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
     retried, _ = await revisions(controller)
     assert (retried.state, dict(retried.release_digests)) == (policy_pb2.REVISION_STATE_PROGRESSING, {"app": DIGEST})
@@ -130,14 +130,14 @@ async def test_a_release_is_kept_while_a_revision_is_retained_or_pinned(controll
     await start_rollout(controller)
     first = await promote(controller)
     await edit_policy(controller, components=app("3.0"))
-    assert f"revision {first} of {NAME}" in (await expect_rpc_error(delete_artifact(controller, "old")))[2]
+    assert f"revision {first} of {NAME}" in (await expect_rpc_error(delete_artifact(controller, "old"))).message
     assert await find_rollback_payloads(state, "global") == {DIGEST: NAME}
 
     await write_unchecked(controller, assignment, NODE_ASSIGNMENT.message(pins={NAME: first}))
     for minor in range(EARLIER_REVISIONS + 1):
         await promote(controller)
         await edit_policy(controller, components=app(f"4.{minor}"))
-    assert "nodes/n1 has version 2.0" in (await expect_rpc_error(delete_artifact(controller, "old")))[2]
+    assert "nodes/n1 has version 2.0" in (await expect_rpc_error(delete_artifact(controller, "old"))).message
     assert await find_rollback_payloads(state, "global") == {DIGEST: "nodes/n1"}
     assert [content.release.digest for content in await find_required_content(state, "zone")] == [DIGEST]
 

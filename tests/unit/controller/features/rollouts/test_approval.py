@@ -83,11 +83,11 @@ async def test_no_author_since_the_last_approval_can_approve(controller: Control
     await start_rollout(controller, strategy=GATED)
     await edit_policy(controller, BOB, priority=1)
     for author in (ALICE, BOB):
-        assert (await expect_rpc_error(approve(controller, author)))[0] is DENIED
+        assert (await expect_rpc_error(approve(controller, author))).code is DENIED
     await approve(controller, ADMIN)
     assert (await get_rollout(controller)).approver == "user:admin"
     await edit_policy(controller, BOB, strategy=GATED | {"max_failures": 4})
-    assert (await expect_rpc_error(approve(controller, BOB)))[0] is DENIED
+    assert (await expect_rpc_error(approve(controller, BOB))).code is DENIED
     await approve(controller, ALICE)
 
 
@@ -142,8 +142,8 @@ async def test_approval_does_not_cover_an_edit_made_after_review(controller: Con
     await start_rollout(controller, strategy=GATED, tags=["one"])
     read = await get_policy(controller)
     await edit_policy(controller, tags=[])
-    assert (await expect_rpc_error(approve(controller, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
-    assert (await expect_rpc_error(approve(controller, revision=read.latest_revision)))[0] is REFUSED
+    assert (await expect_rpc_error(approve(controller, etag=read.etag))).code is grpc.StatusCode.ABORTED
+    assert (await expect_rpc_error(approve(controller, revision=read.latest_revision))).code is REFUSED
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ async def test_an_approval_does_not_cover_a_release_from_a_later_retry(controlle
     read = await get_policy(controller)
     await create_artifact(controller, "zone", "unreviewed", "2.0", "a")
     await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE)
-    assert (await expect_rpc_error(approve(controller, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
+    assert (await expect_rpc_error(approve(controller, etag=read.etag))).code is grpc.StatusCode.ABORTED
 
 
 async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ async def test_inherited_requirement_blocks_edits_retries_and_undos(controller: 
     for action in (rollout_pb2.ROLLOUT_ACTION_RETRY, rollout_pb2.ROLLOUT_ACTION_UNDO):
         await control_rollout(controller, action, ALICE)
         assert (await get_rollout(controller)).awaits_approval
-        assert (await expect_rpc_error(approve(controller, ALICE)))[0] is DENIED
+        assert (await expect_rpc_error(approve(controller, ALICE))).code is DENIED
         await approve(controller)
 
 
@@ -248,7 +248,7 @@ async def test_lifting_a_requirement_releases_a_revision_only_with_a_retry(contr
 async def test_a_job_waits_for_the_approval_that_it_asks_for(controller: Controller) -> None:
     await start_job(controller, action={"restart": {}}, strategy=GATED)
     assert waits(await wait_for_rollout(controller, lambda rollout: rollout.state, JOB))
-    assert (await expect_rpc_error(approve(controller, ALICE, JOB)))[0] is DENIED
+    assert (await expect_rpc_error(approve(controller, ALICE, JOB))).code is DENIED
     assert not list(controller.replica.state.iter_subjects("zone", "commands"))
     await approve(controller, name=JOB)
     await until(lambda: any(controller.replica.state.iter_subjects("zone", "commands")))

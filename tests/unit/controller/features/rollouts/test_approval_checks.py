@@ -45,9 +45,9 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 async def assert_needs_approval(call: Any) -> None:
-    code, _, text = await expect_rpc_error(call)
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert "approv" in text
+    error = await expect_rpc_error(call)
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
+    assert "approv" in error.message
 
 
 async def create_policy(controller: Controller, domain: str, policy: str, **spec: Any) -> None:
@@ -148,7 +148,7 @@ async def test_requirement_does_not_block_other_domains(controller: Controller) 
 
 
 async def test_move_can_neither_change_the_version_nor_escape_the_requirement(controller: Controller) -> None:
-    assert (await expect_rpc_error(move_node(controller, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
+    assert (await expect_rpc_error(move_node(controller, "n1", "other"))).code is grpc.StatusCode.PERMISSION_DENIED
     await add_node(controller, "n2", "other")
     await assert_needs_approval(move_node(controller, "n2", "zone"))
     await add_node(controller, "n3", "other", desired_state=V2)

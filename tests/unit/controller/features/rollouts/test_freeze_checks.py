@@ -81,12 +81,12 @@ async def test_overriding_a_freeze_requires_a_role_in_its_domain(controller: Con
         override_rollout(controller, ALICE, "mine", JOB),
         override_rollout(controller, ALICE, "mine", SHARE),
     ):
-        code, info, text = await expect_rpc_error(call)
-        assert (code, info.metadata["domain"]) == (DENIED, "region")
-        assert "elections" in text
+        error = await expect_rpc_error(call)
+        assert (error.code, error.info.metadata["domain"]) == (DENIED, "region")
+        assert "elections" in error.message
     assert await restart(controller, OLGA) == "region"
     await freeze(controller, "global")
-    assert (await expect_rpc_error(restart(controller, OLGA)))[0] is DENIED
+    assert (await expect_rpc_error(restart(controller, OLGA))).code is DENIED
     assert await restart(controller, ADMIN) == "global"
 
 
@@ -129,7 +129,7 @@ async def test_a_site_grants_an_exception_for_an_inherited_policy_only_to_itself
     await freeze(controller, "global", allows_local_emergencies=True)
     await start_rollout(controller, ADMIN, UPSTREAM)
     for name in (UPSTREAM, "domains/region/policies/global.up"):
-        assert (await expect_rpc_error(override_rollout(controller, ALICE, "mine", name)))[0] is DENIED
+        assert (await expect_rpc_error(override_rollout(controller, ALICE, "mine", name))).code is DENIED
     await override_rollout(controller, ALICE, "mine", SHARE)
     await until(lambda: assigned_version(controller, "n1") == "2.0")
     assert not assigned_version(controller, "n2", "other")
@@ -153,7 +153,7 @@ async def test_an_invalid_exception_is_rejected(
     controller: Controller, name: str, fields: Any, code: grpc.StatusCode
 ) -> None:
     await start_rollout(controller)
-    assert (await expect_rpc_error(override_rollout(controller, ALICE, "urgent", name, **fields)))[0] is code
+    assert (await expect_rpc_error(override_rollout(controller, ALICE, "urgent", name, **fields))).code is code
 
 
 async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(controller: Controller) -> None:
@@ -161,7 +161,7 @@ async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(controller: Con
     await move_node(controller, "n1", "other")
     await freeze(controller, "region", allows_local_emergencies=True)
     await move_node(controller, "n1", "zone")
-    assert (await expect_rpc_error(move_node(controller, "n1", "other")))[0] is DENIED
+    assert (await expect_rpc_error(move_node(controller, "n1", "other"))).code is DENIED
     await move_node(controller, "n1", "other", ADMIN)
 
 

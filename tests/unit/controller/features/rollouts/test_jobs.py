@@ -115,8 +115,8 @@ async def test_an_abort_is_final_but_a_recreated_job_starts_over(controller: Con
     await start_job(controller, max_unavailable=1, on_failure="abort")
     await answer(controller, 1, "FAILED")
     await wait_for_rollout_state(controller, ABORTED, JOB)
-    code, _, _ = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RESUME, JOB))
-    assert code == grpc.StatusCode.FAILED_PRECONDITION
+    error = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RESUME, JOB))
+    assert error.code == grpc.StatusCode.FAILED_PRECONDITION
     await controller.clock.advance(seconds=10)
     await controller.stub.DeleteJob(job_pb2.DeleteJobRequest(name=JOB))
     await start_job(controller)
@@ -146,8 +146,8 @@ async def test_a_node_that_does_not_return_from_a_restart_keeps_its_slot(control
 
 async def test_a_job_cannot_be_undone(controller: Controller) -> None:
     await start_job(controller)
-    code, info, _ = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, JOB))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "action")
+    error = await expect_rpc_error(control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_UNDO, JOB))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "action")
 
 
 def visit(proposal: Proposal, node: str) -> None:
@@ -181,6 +181,6 @@ async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connect
 
 
 async def test_a_job_has_no_component_order(controller: Controller) -> None:
-    code, info, _ = await expect_rpc_error(start_job(controller, component_order=["app"]))
-    assert code == grpc.StatusCode.INVALID_ARGUMENT
-    assert info.metadata["field"] == "spec.strategy.component_order"
+    error = await expect_rpc_error(start_job(controller, component_order=["app"]))
+    assert error.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert error.info.metadata["field"] == "spec.strategy.component_order"

@@ -497,8 +497,8 @@ async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> 
     await start_rollout(controller)
     await until(lambda: nodes_assigned_version(controller))
     move = node_pb2.MoveNodeRequest(name="nodes/n1", domain="shop")
-    code, _, message = await expect_rpc_error(controller.stub.MoveNode(move))
-    assert (code, NAME in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+    error = await expect_rpc_error(controller.stub.MoveNode(move))
+    assert (error.code, NAME in error.message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
     await report_update_success(controller, "n1")
     await controller.stub.MoveNode(move)
     assert (await wait_for_rollout_state(controller, COMPLETED)).waves[0].succeeded == 1
@@ -545,8 +545,8 @@ async def test_an_unstaged_policy_has_no_record_and_is_complete(controller: Cont
     ],
 )
 async def test_an_invalid_strategy_is_rejected(controller: Controller, strategy: Any, field: str) -> None:
-    code, info, _ = await expect_rpc_error(start_rollout(controller, **strategy))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, f"spec.strategy.{field}")
+    error = await expect_rpc_error(start_rollout(controller, **strategy))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, f"spec.strategy.{field}")
 
 
 async def test_new_leader_finds_active_steps_without_reading_every_stale_row(controller: Controller) -> None:

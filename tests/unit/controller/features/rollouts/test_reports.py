@@ -78,8 +78,8 @@ async def test_negative_node_count_is_rejected(controller: Controller) -> None:
     await start_rollout(controller)
     await wait_for_rollout_state(controller, RUNNING)
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)
-    code, info, _ = await expect_rpc_error(controller.stub.ExplainRollout(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
+    error = await expect_rpc_error(controller.stub.ExplainRollout(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
 
 
 async def test_an_explanation_shows_problems_first_and_counts_the_rest(controller: Controller) -> None:

@@ -90,18 +90,18 @@ async def test_closed_gate_admits_verified_versions_only(root: Controller, build
         (create_node(root, "n2", "9.9"), "no artifact is registered for"),
         (create_node(root, "n2", "1.4.7", "souverix-coeur"), "no artifact is registered for"),
     ):
-        code, info, message = await expect_rpc_error(call)
-        assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "VERSION_NOT_VERIFIED")
-        assert words in message
+        error = await expect_rpc_error(call)
+        assert (error.code, error.info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "VERSION_NOT_VERIFIED")
+        assert words in error.message
     policy = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(components=desired_version("9.9").components)
     )
-    _, info, _ = await expect_rpc_error(root.stub.CreatePolicy(policy))
-    assert info.reason == "VERSION_NOT_VERIFIED"
+    error = await expect_rpc_error(root.stub.CreatePolicy(policy))
+    assert error.info.reason == "VERSION_NOT_VERIFIED"
     policy.spec.components[REMPART].target_version = "1.4.7"
     policy.spec.components["agent"].target_version = "1.4.7"
-    _, info, _ = await expect_rpc_error(root.stub.CreatePolicy(policy))
-    assert info.reason == "VERSION_NOT_VERIFIED"
+    error = await expect_rpc_error(root.stub.CreatePolicy(policy))
+    assert error.info.reason == "VERSION_NOT_VERIFIED"
     batch = node_pb2.BatchUpdateNodesRequest(
         items=[{"node": {"name": "nodes/n1", "desired_state": desired_version("9.9")}}]
     )
@@ -112,8 +112,8 @@ async def test_closed_gate_admits_verified_versions_only(root: Controller, build
 async def test_closed_gate_rejects_a_rollout_of_an_unverified_version(root: Controller, builder: CryptoSigner) -> None:
     entry = trusted_signer(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    _, info, _ = await expect_rpc_error(start_rollout(root, target=desired_version("6.6").components))
-    assert info.reason == "VERSION_NOT_VERIFIED"
+    error = await expect_rpc_error(start_rollout(root, target=desired_version("6.6").components))
+    assert error.info.reason == "VERSION_NOT_VERIFIED"
 
 
 @pytest.mark.parametrize("mode", [artifact_pb2.ENFORCEMENT_MODE_OFF, artifact_pb2.ENFORCEMENT_MODE_WARN])
@@ -177,8 +177,8 @@ async def test_disconnected_zone_uses_the_verdicts_of_its_region(tmp_path: Any, 
         await replicate_log(parent, zone)
         request = node_pb2.CreateNodeRequest(domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec())
         request.desired_state.CopyFrom(desired_version("1.4.7"))
-        _, info, message = await expect_rpc_error(zone.stub.CreateNode(request))
-        assert (info.reason, "has not been verified yet" in message) == ("VERSION_NOT_VERIFIED", True)
+        error = await expect_rpc_error(zone.stub.CreateNode(request))
+        assert (error.info.reason, "has not been verified yet" in error.message) == ("VERSION_NOT_VERIFIED", True)
 
         verdict = artifact_pb2.ArtifactVerdict(
             state=VERIFIED,

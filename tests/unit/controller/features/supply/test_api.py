@@ -96,8 +96,8 @@ async def test_changed_artifact_is_reverified(root: Controller, builder: CryptoS
 
     assert new.verdict.state != VERIFIED
     assert new.spec == old.spec
-    code, info, _ = await expect_rpc_error(root.stub.UpdateArtifact(request))
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    error = await expect_rpc_error(root.stub.UpdateArtifact(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
 async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner) -> None:
@@ -108,11 +108,11 @@ async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner
     )
     new = (await root.stub.AttachEnvelope(request)).artifact
     assert (old.verdict.state, new.verdict.state) == (artifact_pb2.VERIFICATION_STATE_UNSIGNED, VERIFIED)
-    code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
-    assert code is grpc.StatusCode.ABORTED
+    error = await expect_rpc_error(root.stub.AttachEnvelope(request))
+    assert error.code is grpc.StatusCode.ABORTED
     request.etag = ""
-    code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
-    assert code is grpc.StatusCode.ALREADY_EXISTS
+    error = await expect_rpc_error(root.stub.AttachEnvelope(request))
+    assert error.code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_missing_certificates_can_be_added_to_an_envelope(root: Controller, builder: CryptoSigner) -> None:
@@ -136,8 +136,8 @@ async def test_missing_certificates_can_be_added_to_an_envelope(root: Controller
     for certificates in (list(envelope.certificates), list[bytes]()):
         again = artifact_pb2.SignedEnvelope(document=envelope.document, certificates=certificates)
         request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=again)
-        code, _, _ = await expect_rpc_error(root.stub.AttachEnvelope(request))
-        assert code is grpc.StatusCode.ALREADY_EXISTS
+        error = await expect_rpc_error(root.stub.AttachEnvelope(request))
+        assert error.code is grpc.StatusCode.ALREADY_EXISTS
 
 
 async def test_verification_error_in_one_artifact_does_not_affect_others(
@@ -191,20 +191,20 @@ async def test_uploaded_sbom_counts_towards_the_verdict(root: Controller, builde
     ],
 )
 async def test_invalid_sbom_is_rejected_and_not_stored(root: Controller, data: bytes, reason: str) -> None:
-    code, info, _ = await expect_rpc_error(root.stub.UploadSbom(upload_requests(data, 100_000)))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert info.metadata["document_reason"] == reason
+    error = await expect_rpc_error(root.stub.UploadSbom(upload_requests(data, 100_000)))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert error.info.metadata["document_reason"] == reason
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
     assert await root.host.blobs.missing([digest]) == [digest]
 
 
 async def test_upload_limits_are_enforced(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_artifacts, "MAX_SBOM_BYTES", 10_000)
-    _, _, message = await expect_rpc_error(root.stub.UploadSbom(upload_requests(b"[" * 20_000)))
-    assert "10000 bytes" in message
+    error = await expect_rpc_error(root.stub.UploadSbom(upload_requests(b"[" * 20_000)))
+    assert "10000 bytes" in error.message
     big = artifact_pb2.UploadSbomRequest(data=b" " * 300_000)
-    _, _, message = await expect_rpc_error(root.stub.UploadSbom(iter([big])))
-    assert "262144" in message
+    error = await expect_rpc_error(root.stub.UploadSbom(iter([big])))
+    assert "262144" in error.message
 
     monkeypatch.setattr(supply_artifacts, "UPLOAD_TIMEOUT_S", 0.1)
     go_on = asyncio.Event()
@@ -213,12 +213,12 @@ async def test_upload_limits_are_enforced(root: Controller, monkeypatch: pytest.
         yield artifact_pb2.UploadSbomRequest(data=b"[")
         await go_on.wait()
 
-    code, info, _ = await expect_rpc_error(root.stub.UploadSbom(slowly()))
+    error = await expect_rpc_error(root.stub.UploadSbom(slowly()))
     go_on.set()
-    assert (code, info.reason) == (grpc.StatusCode.DEADLINE_EXCEEDED, "UPLOAD_TOO_SLOW")
+    assert (error.code, error.info.reason) == (grpc.StatusCode.DEADLINE_EXCEEDED, "UPLOAD_TOO_SLOW")
     monkeypatch.setattr(supply_artifacts, "MAX_UPLOADS", 0)
-    code, _, _ = await expect_rpc_error(root.stub.UploadSbom(upload_requests(cyclonedx_sbom())))
-    assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    error = await expect_rpc_error(root.stub.UploadSbom(upload_requests(cyclonedx_sbom())))
+    assert error.code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 async def test_validate_only_returns_a_verdict_and_writes_nothing(root: Controller) -> None:
@@ -260,8 +260,8 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
             )
         ),
     ):
-        code, info, _ = await expect_rpc_error(create_artifact(root, declared))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(create_artifact(root, declared))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
     for policy, field in (
         (artifact_pb2.SupplyPolicySpec(signers=[trusted_signer(builder)]), "spec.signers[0].uses"),
         (artifact_pb2.SupplyPolicySpec(signers=[artifact_pb2.TrustedSigner()]), "spec.signers[0].name"),
@@ -277,8 +277,8 @@ async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner
         request = artifact_pb2.UpdateSupplyPolicyRequest(
             policy={"name": "domains/global/supply-policy", "spec": policy}
         )
-        code, info, _ = await expect_rpc_error(root.stub.UpdateSupplyPolicy(request))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(root.stub.UpdateSupplyPolicy(request))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controller) -> None:
@@ -301,8 +301,8 @@ async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controlle
     step = await asyncio.wait_for(stream.read(), DEADLINE_S)
     assert step.deleted == NAME
     stream.cancel()
-    code, _, _ = await expect_rpc_error(root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME)))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME)))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_zone_can_verify_with_only_the_regions_summary(tmp_path: Any, builder: CryptoSigner) -> None:
@@ -341,10 +341,10 @@ async def test_a_large_envelope_is_attached_as_a_blob(root: Controller, builder:
     def upload(data: bytes) -> Any:
         return root.stub.UploadEnvelope(iter([artifact_pb2.UploadEnvelopeRequest(data=data)]))
 
-    assert "invalid envelope" in (await expect_rpc_error(upload(cyclonedx_sbom())))[2]
+    assert "invalid envelope" in (await expect_rpc_error(upload(cyclonedx_sbom()))).message
     envelope = artifact_pb2.SignedEnvelope(blob=(await upload(document)).blob)
     request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=envelope)
     assert (await root.stub.AttachEnvelope(request)).artifact.verdict.state == VERIFIED
-    assert (await expect_rpc_error(root.stub.AttachEnvelope(request)))[0] == grpc.StatusCode.ALREADY_EXISTS
+    assert (await expect_rpc_error(root.stub.AttachEnvelope(request))).code == grpc.StatusCode.ALREADY_EXISTS
     request.envelope.blob.size_bytes = 2**40
-    assert "envelope.blob.size_bytes" in (await expect_rpc_error(root.stub.AttachEnvelope(request)))[2]
+    assert "envelope.blob.size_bytes" in (await expect_rpc_error(root.stub.AttachEnvelope(request))).message

@@ -78,16 +78,16 @@ async def exposure_once_read(controller: Controller, domain: str, field: str) ->
 async def test_another_domains_blob_appears_not_to_exist(root: Controller) -> None:
     assert await download(root, ADMIN) == DOCUMENT
     other = sha256_digest(b"nobody has this")
-    code, _, text = await expect_rpc_error(download(root, ALICE))
-    assert code is grpc.StatusCode.NOT_FOUND
-    assert text.replace(DIGEST, other) == (await expect_rpc_error(download(root, ALICE, other)))[2]
+    error = await expect_rpc_error(download(root, ALICE))
+    assert error.code is grpc.StatusCode.NOT_FOUND
+    assert error.message.replace(DIGEST, other) == (await expect_rpc_error(download(root, ALICE, other))).message
 
 
 async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(root: Controller) -> None:
     await exposure_once_read(root, THEIRS, "affected")
     await name_document(root, OURS, "own")
-    code, _, _ = await expect_rpc_error(download(root, ALICE))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(download(root, ALICE))
+    assert error.code is grpc.StatusCode.NOT_FOUND
     await exposure_once_read(root, OURS, "unknown_not_read")
 
     await root.host.blobs.put(DIGEST, DOCUMENT, OURS)
@@ -111,8 +111,8 @@ async def test_artifact_cannot_be_verified_with_another_domains_sbom(root: Contr
 
     sbom = await upload(root, ADMIN, THEIRS)
     assert "SBOM_NOT_STORED" in await findings("named")
-    code, _, _ = await expect_rpc_error(download(root, ALICE))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(download(root, ALICE))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
     await upload(root, ALICE, OURS)
     assert "SBOM_NOT_STORED" not in await findings("uploaded")
@@ -122,8 +122,8 @@ async def test_artifact_cannot_be_verified_with_another_domains_sbom(root: Contr
 @pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
 async def test_operator_cannot_upload_for_other_domains(root: Controller, domain: str) -> None:
     document = cyclonedx_sbom(4)
-    code, _, _ = await expect_rpc_error(upload(root, ALICE, domain, document))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(upload(root, ALICE, domain, document))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
     assert await root.host.blobs.missing([sha256_digest(document)])
 
 
@@ -133,8 +133,8 @@ async def test_operator_cannot_upload_to_an_upstream_controller(tmp_path: Path) 
         await start_with_rbac(tree)
         await until(zone.session_up, "the session")
         await bind_alice(root)
-        code, _, _ = await expect_rpc_error(upload(root, ALICE, OURS))
-        assert code is grpc.StatusCode.PERMISSION_DENIED
+        error = await expect_rpc_error(upload(root, ALICE, OURS))
+        assert error.code is grpc.StatusCode.PERMISSION_DENIED
         await upload(zone, ALICE, OURS)
 
 

@@ -46,14 +46,14 @@ async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> b
 
 
 async def test_interrupted_upload_resumes(root: Controller) -> None:
-    code, info, text = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
-    assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
+    error = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), error.message
     stored_bytes = (await get_payload(root)).stored_bytes
     assert stored_bytes == CHUNK_BYTES
 
-    code, info, text = await expect_rpc_error(root.stub.UploadPayload(pieces()))
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
-    assert f"resume at offset {stored_bytes}" in text
+    error = await expect_rpc_error(root.stub.UploadPayload(pieces()))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
+    assert f"resume at offset {stored_bytes}" in error.message
 
     reply = await root.stub.UploadPayload(pieces(offset=stored_bytes))
     assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
@@ -63,22 +63,22 @@ async def test_interrupted_upload_resumes(root: Controller) -> None:
 
 
 async def test_upload_with_mismatched_content_is_rejected_and_discarded(root: Controller) -> None:
-    code, info, _ = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[::-1])))
-    assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
+    error = await expect_rpc_error(root.stub.UploadPayload(pieces(CONTENT[::-1])))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
     state = await get_payload(root)
     assert state.stored_bytes == 0
     assert "does not match digest" in state.reason
 
 
 async def test_missing_payload_returns_not_found(root: Controller) -> None:
-    code, info, text = await expect_rpc_error(download(root))
-    assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
-    assert "has not been uploaded" in text
+    error = await expect_rpc_error(download(root))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
+    assert "has not been uploaded" in error.message
     request = payload_pb2.DeletePayloadRequest(digest=DIGEST)
-    code, _, _ = await expect_rpc_error(root.stub.DeletePayload(request))
-    assert code is grpc.StatusCode.NOT_FOUND
-    code, _, _ = await expect_rpc_error(download(root, digest="sha256:../../etc/passwd"))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(root.stub.DeletePayload(request))
+    assert error.code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(download(root, digest="sha256:../../etc/passwd"))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_deleted_payload_is_gone(root: Controller) -> None:
@@ -101,10 +101,10 @@ async def test_machines_may_read_and_operators_may_upload(
     async with serve_root(tmp_path, access=AccessSection("enforce", ("user:admin",))) as root:
         metadata = (("souverix-principal", principal),)
         request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
-        code, _, _ = await expect_rpc_error(root.stub.DownloadPayload(request, metadata=metadata).read())
-        assert code is read
-        code, _, _ = await expect_rpc_error(root.stub.UploadPayload(pieces(offset=1), metadata=metadata))
-        assert code is uploaded
+        error = await expect_rpc_error(root.stub.DownloadPayload(request, metadata=metadata).read())
+        assert error.code is read
+        error = await expect_rpc_error(root.stub.UploadPayload(pieces(offset=1), metadata=metadata))
+        assert error.code is uploaded
 
 
 async def test_machines_in_other_subtrees_cannot_download(root: Controller) -> None:

@@ -133,7 +133,7 @@ async def attention_for(at: Controller, *artifacts: str) -> None:
 
 
 async def why(call: Any) -> str:
-    return (await expect_rpc_error(call))[2]
+    return (await expect_rpc_error(call)).message
 
 
 async def test_no_write_can_change_the_content_of_a_version(root: Controller) -> None:

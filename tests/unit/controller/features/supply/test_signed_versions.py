@@ -59,7 +59,7 @@ async def test_digest_signature_applies_only_to_the_first_version(root: Controll
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "VERSION_NOT_SIGNED")
     assert not verdict.summary
     node = node_pb2.CreateNodeRequest(domain="global", node_id="n1", desired_state={"components": app("9.0")})
-    assert (await expect_rpc_error(root.stub.CreateNode(node)))[1].reason == "VERSION_NOT_VERIFIED"
+    assert (await expect_rpc_error(root.stub.CreateNode(node))).info.reason == "VERSION_NOT_VERIFIED"
     assert (await create_artifact(root, declared_as("1.0.0", "1.0.0"), "renamed")).verdict.state == VERIFIED
 
 

@@ -120,9 +120,9 @@ async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: 
         partial(root.stub.CreateNode, node("n2", "1")),
     ]
     for way in ways:
-        _, info, message = await expect_rpc_error(way())
-        assert (info.reason, message) == ("SEVERITY_LIMIT_EXCEEDED", REFUSED)
-    assert (await expect_rpc_error(declare_releases(root, "2")))[1].reason == "SEVERITY_LIMIT_EXCEEDED"
+        error = await expect_rpc_error(way())
+        assert (error.info.reason, error.message) == ("SEVERITY_LIMIT_EXCEEDED", REFUSED)
+    assert (await expect_rpc_error(declare_releases(root, "2"))).info.reason == "SEVERITY_LIMIT_EXCEEDED"
     assert REFUSED in (await plan(root, "1")).blockers
     await declare_releases(root, "3")
     batch = node_pb2.BatchCreateNodesRequest(items=[node("n3", "3"), node("n4", "1")])
@@ -173,7 +173,7 @@ async def test_zone_can_neither_lift_a_limit_nor_stop_an_upstream_rollout(root: 
     await set_severity_limit(root, "MEDIUM")
     await set_severity_limit(root, "CRITICAL", "zone")
     await create_exemption(root, 1001, "zone")
-    assert (await expect_rpc_error(start(root, "1", "zone")))[2] == REFUSED
+    assert (await expect_rpc_error(start(root, "1", "zone"))).message == REFUSED
     await create_exemption(root, 1001)
     await start(root, "1", "zone")
 
@@ -225,7 +225,7 @@ async def test_severity_limit_applies_in_a_zone_that_never_ran_the_release(
         await until(lambda: effective_policy(zone.state, "zone").severity_limit, "the limit")
         await until(zone.host.links.feeds.in_use.is_set, "the news of a feed")
         await until(zone.session_up, "the session")
-        assert REFUSED in (await expect_rpc_error(start(zone, "1", "zone")))[2]
+        assert REFUSED in (await expect_rpc_error(start(zone, "1", "zone"))).message
 
 
 async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Controller) -> None:
@@ -241,8 +241,8 @@ async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Contro
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     await set_severity_limit(root, "MEDIUM")
     for sbom in (None, clean):
-        _, _, message = await expect_rpc_error(edit(1, sbom=sbom))
-        assert message == f"{REFUSED}; the artifact's SBOM therefore cannot be removed or replaced"
+        error = await expect_rpc_error(edit(1, sbom=sbom))
+        assert error.message == f"{REFUSED}; the artifact's SBOM therefore cannot be removed or replaced"
     await edit(1, irreversible_reason="it converts the data")
     await edit(2, sbom=None)
     await edit(2, sbom=flawed)
@@ -262,7 +262,7 @@ async def test_severity_limit_fails_closed_and_reports_a_corrupt_store(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def names_damage() -> bool:
-        return "delete advisories.sqlite*" in (await expect_rpc_error(declare_releases(root, "1")))[2]
+        return "delete advisories.sqlite*" in (await expect_rpc_error(declare_releases(root, "1"))).message
 
     monkeypatch.setattr(live, "RELEASE_WAIT_S", 0.0)
     await import_advisories(root, lib_advisory(1001, "introduced=0"))
@@ -280,8 +280,8 @@ async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(root
     root.replica.authorizer.enforced = True
 
     above = vulnerability_pb2.ListArtifactVulnerabilitiesRequest(name="domains/global/artifacts/web-2")
-    _, _, message = await expect_rpc_error(root.stub.ListArtifactVulnerabilities(above, **ALICE))
-    assert "requires the viewer role in domain global" in message
+    error = await expect_rpc_error(root.stub.ListArtifactVulnerabilities(above, **ALICE))
+    assert "requires the viewer role in domain global" in error.message
     request = policy_pb2.PreviewPolicyRequest(name=f"domains/{OURS}/policies/web", spec=staged_policy("2"))
 
     async def is_reported() -> bool:

@@ -38,9 +38,9 @@ BUILDROOT = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.6", "compone
 async def expect_rejection(root: Controller, sbom: bytes | None, domain: str = "global") -> str:
     """Tries to publish a release, and returns the message with which the severity limit rejects it."""
     reference = await upload_sbom(root, sbom, domain) if sbom else None
-    _, info, message = await expect_rpc_error(declare_release(root, domain, "9", sbom=reference))
-    assert info.reason == "SEVERITY_LIMIT_EXCEEDED"
-    return message
+    error = await expect_rpc_error(declare_release(root, domain, "9", sbom=reference))
+    assert error.info.reason == "SEVERITY_LIMIT_EXCEEDED"
+    return error.message
 
 
 @pytest.mark.parametrize("sbom", ["trivy-cyclonedx", "trivy-spdx"])
@@ -184,7 +184,7 @@ async def test_rejection_explains_how_to_send_a_missing_sbom_across_an_air_gap(r
     await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
     sbom = sbom_of("2")
     reference = {"digest": sha256_digest(sbom), "media_type": "application/vnd.cyclonedx+json", "size_bytes": len(sbom)}
-    *_, message = await expect_rpc_error(declare_releases(root, "2", sbom=reference))
-    assert "the SBOM has not been received or indexed yet" in message
-    assert "bundle export --with-payload" in message
+    error = await expect_rpc_error(declare_releases(root, "2", sbom=reference))
+    assert "the SBOM has not been received or indexed yet" in error.message
+    assert "bundle export --with-payload" in error.message
     assert "bundle export" not in await expect_rejection(root, BUILDROOT)

@@ -256,8 +256,8 @@ async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path)
         assert found.counts == artifact_pb2.ExposureCounts(nodes=1, not_affected=1)
         assert not found.vulnerabilities[0].findings
         hidden = pb.ListNodeVulnerabilitiesRequest(node="hidden")
-        code, _, _ = await expect_rpc_error(stub.ListNodeVulnerabilities(hidden, **ALICE))
-        assert code is grpc.StatusCode.PERMISSION_DENIED
+        error = await expect_rpc_error(stub.ListNodeVulnerabilities(hidden, **ALICE))
+        assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -> None:

@@ -233,8 +233,8 @@ async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(t
 async def test_zone_user_can_create_and_view_exemptions_only_in_that_zone(tmp_path: Path) -> None:
     async with serve_sibling_domains(tmp_path) as root:
         for domain in ("global", THEIRS):
-            code, *_ = await expect_rpc_error(exempt(root, exemption_spec(), domain, **ALICE))
-            assert code == grpc.StatusCode.PERMISSION_DENIED
+            error = await expect_rpc_error(exempt(root, exemption_spec(), domain, **ALICE))
+            assert error.code == grpc.StatusCode.PERMISSION_DENIED
         await exempt(root, exemption_spec(), THEIRS, **ADMIN)
         await exempt(root, exemption_spec(), OURS, **ALICE)
         reply = await root.stub.ListExemptions(vex_pb2.ListExemptionsRequest(), **ALICE)
@@ -250,16 +250,16 @@ async def test_invalid_declarations_are_rejected(root: Controller) -> None:
         ("purl", exemption_spec(purl="pkg:maven/logger-core")),
         ("hosts_only", exemption_spec(hosts_only=True, component="gateway")),
     ):
-        assert f"spec.{field}" in (await expect_rpc_error(exempt(root, spec)))[2]
+        assert f"spec.{field}" in (await expect_rpc_error(exempt(root, spec))).message
     for problem, content in (("not OpenVEX", b"{}"), ("split", openvex(DIGEST) + b" " * api.MAX_SPEC_BYTES)):
-        assert problem in (await expect_rpc_error(declare(root, "d", signed_vex(content))))[2]
+        assert problem in (await expect_rpc_error(declare(root, "d", signed_vex(content)))).message
 
 
 async def test_documents_per_domain_are_limited(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_DOCUMENTS", 1)
     spec = signed_vex(openvex(DIGEST))
     first = await declare(root, "first", spec)
-    assert "delete" in (await expect_rpc_error(declare(root, "second", spec)))[2]
+    assert "delete" in (await expect_rpc_error(declare(root, "second", spec))).message
     await root.stub.DeleteVexDocument(vex_pb2.DeleteVexDocumentRequest(name=first.name))
     await declare(root, "second", spec)
 

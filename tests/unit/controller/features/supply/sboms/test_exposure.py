@@ -176,9 +176,9 @@ async def test_advisory_ranges_are_interpreted_correctly(root: Controller) -> No
 async def test_malformed_queries_are_rejected_with_the_error_position(
     root: Controller, purl: str, range_: str, place: str
 ) -> None:
-    code, _, message = await expect_rpc_error(find_affected_nodes(root, purl, range_))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert place in message
+    error = await expect_rpc_error(find_affected_nodes(root, purl, range_))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert place in error.message
 
 
 @pytest.mark.parametrize(

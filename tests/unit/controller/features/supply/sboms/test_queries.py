@@ -77,8 +77,8 @@ async def test_results_are_paginated_and_invalid_queries_are_rejected(root: Cont
     assert [n.node for n in (*first.nodes, *second.nodes)] == ["a", "b", "c"]
     assert second.next_page_token == ""
     for purl, range_, field in (("open ssl", "", "purl"), ("pkg:deb/a/b", "=<1", "version_range")):
-        code, info, _ = await expect_rpc_error(who_runs(root, range_, purl))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+        error = await expect_rpc_error(who_runs(root, range_, purl))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_nodes_with_an_unknown_version_scheme_are_reported_as_unknown(root: Controller) -> None:

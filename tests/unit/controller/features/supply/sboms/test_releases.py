@@ -148,7 +148,7 @@ async def test_lineage_includes_and_compares_releases(root: Controller, monkeypa
         artifact_pb2.ComponentChange(purl=LOG4J, versions_before=["2.14.1"], versions_after=["2.17.1"])
     ]
     assert not (await ask()).compared
-    assert "modem" in (await expect_rpc_error(ask(component="modem")))[2]
+    assert "modem" in (await expect_rpc_error(ask(component="modem"))).message
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n"))).node
     assert [entry.component for entry in node.trust.sbom_lineage] == ["n", "web", "web", "db"]
 
