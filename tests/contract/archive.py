@@ -96,7 +96,7 @@ class ArchiveContract:
         await assert_all_readable(log, [*NUMBERED, (25, b"on")])
 
     async def test_all_commits_are_readable_after_a_crash_at_any_step(self, open_log: OpenLog, tmp_path: Path) -> None:
-        """Each step is followed by a process that knows nothing but what is in the store and on disk."""
+        """After each step, a new process starts with only the store and the disk."""
         log = await open_archived_log(open_log, tmp_path)
         lease, _ = await create_filled_log(log)
         for step in itertools.cycle(("archive", "trim")):
@@ -148,7 +148,7 @@ class ArchiveContract:
         leader, standby = [await open_archived_log(open_log, tmp_path / name) for name in ("r1", "r2")]
         lease, _ = await create_filled_log(leader)
         await archive_all(leader)
-        # The standby's segments end elsewhere: it was down for a while, or is of another release.
+        # The standby has different segment boundaries, as after downtime or with another release.
         monkeypatch.setattr(archived_log, "SEGMENT_COMMITS", 5)
         await archive_all(standby)
         await trim_to(leader, lease, 12)
@@ -178,7 +178,7 @@ class ArchiveContract:
         await assert_all_readable(late)
 
     async def test_segments_from_a_diverged_history_are_not_read(self, open_log: OpenLog, tmp_path: Path) -> None:
-        """The log was set back to before what they hold, and went on otherwise."""
+        """The log was rolled back to before these segments, and then diverged."""
         lost = await open_archived_log(open_log, tmp_path / "lost")
         lease, _ = await create_filled_log(lost)
         await archive_all(lost)

@@ -38,7 +38,7 @@ async def until_in_use(log: StoredLog, fits: Callable[[int], bool]) -> int:
     deadline_s = time.monotonic() + PATIENCE_S
     while not fits(found := await in_use(log)):
         assert time.monotonic() < deadline_s, f"{found} bytes are in use"
-        # etcd counts what was deleted as free once more has been written.
+        # etcd counts deleted data as free only after another write.
         await log.publish_archived_offset("r1", 0)
         await asyncio.sleep(POLL_S)
     return found

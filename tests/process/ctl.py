@@ -49,20 +49,20 @@ class Ctl:
         return cls(context.server, **defaults | environment)
 
     def __call__(self, *arguments: str | Path, code: int = 0) -> CtlOutput:
-        """Runs the program. It must end with this exit code."""
+        """Runs the program, and asserts its exit code."""
         printed = self.run(*arguments)
         assert printed.code == code, printed
         return printed
 
     def run(self, *arguments: str | Path) -> CtlOutput:
-        """One run, however it ends."""
+        """Runs the program without checking its exit code."""
         finished = forked_programs.run(self._command(*arguments), self._environment())
         printed = CtlOutput(finished.returncode, finished.stdout, finished.stderr)
         assert "Traceback" not in printed.err, printed
         return printed
 
     def start(self, *arguments: str | Path) -> subprocess.Popen[str]:
-        """Starts the program without waiting for its end, for example for a watch."""
+        """Starts the program in the background, for example for a watch."""
         return subprocess.Popen(
             self._command(*arguments),
             env=self._environment(),
@@ -86,7 +86,7 @@ class Ctl:
 
 
 def run_controller(*arguments: str | Path, code: int = 0) -> CtlOutput:
-    """Runs a `souverix-controller` command, which must end with this exit code."""
+    """Runs a `souverix-controller` command, and asserts its exit code."""
     result = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
     assert result.returncode == code, result
     return CtlOutput(result.returncode, result.stdout, result.stderr)

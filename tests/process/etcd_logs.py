@@ -41,7 +41,7 @@ async def read_all(log: Log) -> list[CommitAt]:
 
 
 async def exhaust_quota(endpoint: str) -> int:
-    """Writes one key of another's until etcd takes no more. Returns the revision of the last write."""
+    """Overwrites an unrelated key until etcd's quota is exhausted. Returns the revision of the last write."""
     async with Etcd(EtcdAccess(endpoints=[endpoint])) as raw:
         revision = 0
         while True:

@@ -26,7 +26,7 @@ FIELD = '<input type=hidden name="{}" value="{}">'
 
 @dataclass
 class OidcProvider:
-    """The provider. Use it as a context manager. Its page for signing in asks only for the name."""
+    """The provider, as a context manager. Its sign-in page asks only for a user name."""
 
     #: The only allowed redirect URL.
     redirect_url: str

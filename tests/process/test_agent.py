@@ -55,7 +55,7 @@ State = command_pb2.DeliveryState
 
 @dataclass
 class Fleet:
-    """The controllers of this module; the agent of `NODE` dials the zone through a link that is cut at will."""
+    """This module's controllers. The agent of `NODE` reaches the zone over a link that tests can partition."""
 
     federation: LocalFederation
     link: LinkProxy
@@ -99,7 +99,7 @@ class Fleet:
         return dict(found[0] if isinstance(found, list) else found)
 
     def node(self, node: str = NODE) -> node_pb2.Node | None:
-        """The twin at the top."""
+        """Returns the node's twin at the root."""
         request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
         try:
             found: node_pb2.Node = self.root.stub.GetNode(request, timeout=DEADLINE_S).node
@@ -223,7 +223,7 @@ def test_offline_reports_arrive_once_and_in_order(fleet: Fleet) -> None:
     wait_until(lambda: _count(fleet) >= cut_at + waiting, "the backlog at the top")
 
     def has_all_once() -> bool:
-        """One lane may reach the top before another, so there can be gaps for a moment."""
+        """One lane may reach the root before another, so there can be temporary gaps."""
         everything = sorted(number for numbers in fleet.reports().values() for number in numbers)
         return everything == list(range(1, len(everything) + 1))
 
@@ -351,7 +351,7 @@ def test_duplicate_agent_is_rejected(fleet: Fleet) -> None:
 
 
 def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.LinkGoodbye:
-    """Greets as an agent; the goodbye that follows at once."""
+    """Sends an agent handshake, and returns the immediate goodbye."""
     hello = nodelink_pb2.AgentHello(
         node=node,
         agent_version="0",

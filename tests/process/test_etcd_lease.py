@@ -34,7 +34,7 @@ class Ping:
         self.arrived = asyncio.Event()
         #: The server answers once this is set.
         self.answer = asyncio.Event()
-        #: The lease has taken the answer.
+        #: Set when the lease has consumed the response.
         self.taken = asyncio.Event()
 
 

@@ -100,9 +100,7 @@ def new_authority(directory: Path) -> Authority:
 
 @dataclass(frozen=True)
 class SecuredEtcd:
-    """An etcd that lets in user `controller`, below PREFIX alone, with certificates of
-    `authority`.
-    """
+    """An etcd that requires certificates from `authority`, and limits the user `controller` to PREFIX."""
 
     process: EtcdProcess
     authority: Authority

@@ -49,7 +49,7 @@ class Tree:
     zone: Clients
 
     def upload(self, content: bytes = b"") -> str:
-        """Uploads a payload, by default a new one, for the zone at the top. Returns its digest."""
+        """Uploads a payload for the zone to the root, by default a new one. Returns its digest."""
         content = content or os.urandom(SIZE_BYTES)
         digest = sha256_digest(content)
 

@@ -125,7 +125,7 @@ def site(tmp_path: Path) -> Iterator[PinnedSignerSite]:
 
 
 def publish_next_pins(site: PinnedSignerSite, generation: int, text: str) -> None:
-    """Both owners sign a generation of the pins, and it is published at the top."""
+    """Signs a generation of the pins as both owners, and publishes it at the root."""
     new, out = site.directory / f"{generation}.toml", str(site.directory / f"{generation}.json")
     old = new.with_stem(str(generation - 1)) if generation > 2 else new.with_name("node.pins.toml")
     new.write_text(text)

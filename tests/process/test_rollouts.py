@@ -30,7 +30,7 @@ ROLLOUT = f"{TOP}/gateway"
 @dataclass
 class RolloutHarness:
     federation: LocalFederation
-    #: The link of the far zone to the top.
+    #: The link between the far zone and the root.
     link: LinkProxy
 
     def at(self, domain: str) -> Ctl:

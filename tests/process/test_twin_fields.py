@@ -120,11 +120,11 @@ UPDATER = '#!/bin/sh\n"$SOUVERIX_UPDATERS/files" "$@" || exit\necho value.end=20
 
 def declared_in(descriptor: Any) -> Iterator[str]:
     """Yields the fields of a message and of all within it, such as "Node.id"."""
-    for field in descriptor.fields:
+    for member in descriptor.fields:
         if not descriptor.GetOptions().map_entry:
-            yield f"{descriptor.name}.{field.name}"
-        if field.message_type and field.message_type.full_name.startswith("souverix."):
-            yield from declared_in(field.message_type)
+            yield f"{descriptor.name}.{member.name}"
+        if member.message_type and member.message_type.full_name.startswith("souverix."):
+            yield from declared_in(member.message_type)
 
 
 def filled_in(message: Any) -> Iterator[str]:

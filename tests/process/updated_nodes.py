@@ -133,7 +133,7 @@ class AgentSite:
     policies: set[str] = field(default_factory=set)
 
     def add_node(self, *components: str, check: str = CHECK, settings: str = "", updater: str = "files") -> Node:
-        """Starts a machine that came with version 1.0 of its components, by default `app`."""
+        """Starts a node with version 1.0 of its components preinstalled. The default component is `app`."""
         node = Node(self.federation, f"{self.domain}-{len(self.nodes) + 1}")
         text, components = settings, components or ("app",)
         for component in components:

@@ -147,7 +147,7 @@ class Clock:
         self.run(self.advance(seconds=seconds))
 
     def _from(self, first_ns: int) -> Callable[[], int]:
-        """Returns a clock that shows `first_ns` when this one begins."""
+        """Returns a clock function that starts at `first_ns`."""
         if self._runs_in_real_time:
             return lambda: first_ns + self._skipped_ns + _real_ns() - self._began_ns
         # It begins with a whole millisecond, so that every run rounds its timestamps alike.

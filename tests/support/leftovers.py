@@ -12,7 +12,7 @@ from typing import Any
 #: Larger files, such as databases and payloads, do not stay in memory after a run. Logs stay, whatever their size.
 MAX_KEPT_BYTES = 64 * 1024
 
-#: Number of calls that are named for a connection. Fewer would end in the helper that opens it.
+#: The number of stack frames recorded per connection. Fewer would show only the helper that opened it.
 NAMED_CALLS = 6
 
 
@@ -40,7 +40,7 @@ class OwnedConnection(sqlite3.Connection):
 
 
 def delete_large_files(directory: Path) -> None:
-    """Deletes all files below a directory that are large, and no logs."""
+    """Deletes all large files in a directory tree, except logs."""
     for file in directory.rglob("*"):
         if file.suffix != ".log" and file.is_file() and file.lstat().st_size > MAX_KEPT_BYTES:
             file.unlink()

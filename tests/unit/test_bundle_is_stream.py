@@ -90,8 +90,8 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
 
 
 def by_bundles(parent: Controller, child: Controller, rng: random.Random, directory: Path) -> FederationState:
-    """The parent exports some times in the course of its history, the last time at its end; nothing is acknowledged
-    but what an earlier file in the same hands held.
+    """Exports several bundles during the parent's history, the last at its end. Only the events in the recipient's
+    earlier bundles count as acknowledged.
     """
     observer = Observer(child.domain)
     size = len(parent.log.data)

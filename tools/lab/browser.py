@@ -13,7 +13,7 @@ from tools.lab.processes import find_program
 WIDE = ViewportSize(width=1440, height=900)
 PHONE = ViewportSize(width=390, height=844)
 
-#: Without these, the browser looks for its manufacturer's hosts.
+#: These flags stop the browser from contacting its vendor.
 _QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync")
 
 

@@ -23,7 +23,7 @@ TRUST_DOMAIN = "souverix.local"
 ON_LOOPBACK = ServerNames(ip=("127.0.0.1",))
 
 
-#: Age of the authorities, so that expired leaves can be issued.
+#: The CAs are backdated by this much, so that they can issue expired leaves.
 AGE = timedelta(days=180)
 
 
@@ -52,7 +52,7 @@ class LocalCertificates:
         write_file(self.authority_file(domain), known, private=False)
 
     def authority(self, domain: str) -> Path:
-        """Directory of a domain's authority, for `souverixctl pki issue --ca-dir`."""
+        """Returns a domain's CA directory, for `souverixctl pki issue --ca-dir`."""
         return self._directory / f"ca-{domain}"
 
     def issuer(self, domain: str) -> IssuingCa:
@@ -65,18 +65,18 @@ class LocalCertificates:
         return fingerprint(self.root.certificate)
 
     def authority_file(self, domain: str) -> Path:
-        """File with the certificates of a domain's authority, for the configuration of its parent.
+        """Returns a domain's CA certificate file, for its parent's configuration.
 
         At the root, it is for the configuration of the domain's own controller.
         """
         return self._directory / f"known-{domain}.pem"
 
     def leaf_path(self, domain: str, kind: Kind, name: str) -> Path:
-        """Directory for the certificate of a member of a domain. It need not exist."""
+        """Returns a domain member's certificate directory, which need not exist."""
         return self._directory / f"{kind}-{domain}-{name}"
 
     def leaf(self, domain: str, kind: Kind, name: str) -> Path:
-        """Directory with the certificate of a member of a domain. It is issued on the first call."""
+        """Returns a domain member's certificate directory. The first call issues the certificate."""
         directory = self.leaf_path(domain, kind, name)
         if not directory.exists():
             self.issue(domain, kind, name)

@@ -1,4 +1,4 @@
-"""A link between two controllers that tests can cut and restore: the TCP proxy in its own thread, so that tests need
+"""A link between two controllers that tests can partition and heal. The TCP proxy runs in its own thread, so tests need
 no event loop.
 """
 
@@ -108,7 +108,7 @@ class LinkProxy:
 def linked_zone(
     directory: Path, top: str, zone: str, settings: str = ""
 ) -> Iterator[tuple[LinkProxy, LocalFederation]]:
-    """Runs a zone below a global domain, and gives the link between their controllers. Both get the settings."""
+    """Runs a root and a zone with the same settings, and provides the link between them."""
     plans = [DomainPlan(top, kind="global", level="global", log="sqlite"), DomainPlan(zone, top, log="sqlite")]
     federation = LocalFederation(directory, plans)
     with LinkProxy(federation.address(top)) as link:

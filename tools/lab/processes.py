@@ -55,7 +55,7 @@ class RunningProcess:
         return self.process.pid
 
     def kill(self) -> None:
-        """Sends SIGKILL and waits for the end."""
+        """Sends SIGKILL, and waits for the process to exit."""
         self.process.kill()
         self.process.wait()
         self._output.close()
@@ -69,7 +69,7 @@ class RunningProcess:
         self.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """Sends SIGTERM, and SIGKILL if the process does not end."""
+        """Sends SIGTERM, and then SIGKILL if the process does not exit."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()

@@ -30,7 +30,7 @@ class Operator:
         self.domain = domain
         self.directory = federation.certificates.leaf(domain, Kind.USER, name)
         self._federation = federation
-        #: The root that signs. It is replaced when its successor is made.
+        #: The signing root CA, which is replaced when its successor is created.
         self.root = federation.certificates.root
 
     def call(self, request: Unary[Reply], at: str = "") -> Reply:

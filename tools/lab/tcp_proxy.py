@@ -27,7 +27,7 @@ SLOW_PIECES_PER_S = 20
 #: Time that bytes wait for a full link, in seconds, as in the buffer of a modem. Beyond it, the senders wait.
 QUEUE_S = 1.0
 
-#: Most pieces under way in one direction of a connection: more than a slow link holds in a round trip of ten seconds.
+#: The maximum number of chunks in flight per direction, which exceeds a slow link's capacity at a 10 s round trip.
 MAX_PIECES_UNDER_WAY = 256
 
 
@@ -176,12 +176,12 @@ class TcpProxy:
         self._set(Fault.STALLED)
 
     def stall_after(self, request_bytes: int) -> None:
-        """Work until `request_bytes` were sent to the target (at most one chunk more); then hold all bytes."""
+        """Forwards `request_bytes` to the target (at most one chunk more), and then stalls."""
         self.heal()
         self._bytes_left = request_bytes
 
     def swallow_replies(self) -> None:
-        """Lose the target's answers; requests still arrive."""
+        """Drops the target's replies. Requests still arrive."""
         self._set(Fault.REPLIES_LOST)
 
     def swallow_requests(self) -> None:

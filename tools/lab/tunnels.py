@@ -29,7 +29,7 @@ def user_client(federation: LocalFederation, at: str = ROOT, user: str = "operat
 
 
 def ctl_command(federation: LocalFederation, user: str, at: str = ROOT, of: str = ROOT) -> list[str]:
-    """Returns the beginning of a command line of `souverixctl`, with the same arguments."""
+    """Returns a `souverixctl` command prefix for the same arguments as `user_client`."""
     tls = federation.certificates.leaf(of, Kind.USER, user)
     return [sys.executable, "-P", "-m", "souverix.cli.main", "--server", federation.server(at), "--tls", str(tls)]
 

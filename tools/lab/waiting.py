@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-#: Longest wait in seconds. It is long, because test machines are slow. A wait ends as soon as its condition holds.
+#: The default timeout in seconds. It is generous because test machines are slow.
 DEADLINE_S = 60.0
 
-#: A long wait asks less often, because each question takes processor time from all other tests.
+#: Polling backs off during a long wait, because each poll takes CPU time from other tests.
 SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.2
 
-#: So does a wait with a costly question: it pauses three times as long as the answer took, up to this many seconds.
+#: An expensive poll is followed by a pause of three times its duration, up to this many seconds.
 COSTLY_PAUSE_S = 0.5
 
 

@@ -22,6 +22,6 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SampleFederation
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
-    # The same engine without the rest of a browser, which takes processor time for each window and page.
+    # The headless shell has the same engine, but uses less CPU time per window and page.
     with chromium(shutil.which("chromium-headless-shell") or "chromium") as browser:
         yield browser

@@ -52,7 +52,7 @@ class ConsoleUser:
         return visible_text(self._browser.get(page))
 
     def ask(self, action: str, **form: str) -> str:
-        """Opens an action, and returns what it would do."""
+        """Opens an action, and returns its preview."""
         return visible_text(self._browser.get(f"/do/{action}", params=form))
 
     def do(self, action: str, **form: str) -> str:

@@ -71,7 +71,7 @@ CONTESTED = ("radio", "radar", "beacon", "sonar")
 #: A fictitious vulnerability in a library on all nodes. It has no fix, so it raises no attention item.
 FLAW = "CVE-2099-0001"
 
-#: A cut shows at once, and a loaded machine makes no node late.
+#: Partitions are detected quickly, but a loaded machine does not make nodes appear late.
 _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.0\n"
 
 #: The RPC timeout. A loaded machine can exceed the default.
@@ -136,7 +136,7 @@ class SampleFederation:
         return len(self.client(ADMIN, at).fetch_all(request).nodes)
 
     def cut(self, domain: str) -> None:
-        """Cuts the link to a zone's parent, and waits until both ends and the top know it."""
+        """Partitions a zone from its parent, and waits until both ends and the root have noticed."""
         self._links[domain].cut()
         wait_until(lambda: all(self._know_of_cut(domain)), f"the cut of {domain}")
 

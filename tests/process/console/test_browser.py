@@ -15,7 +15,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
-#: Most keys from the beginning of a page to what the keyboard is to reach.
+#: The maximum number of key presses from the top of a page to the target element.
 MAX_KEYS = 100
 
 

@@ -47,7 +47,7 @@ class HostileChild:
         self._requests.put(sync_pb2.ConnectRequest(frame=sync_pb2.Frame(**frame)))
 
     def frames(self) -> Iterator[sync_pb2.Frame]:
-        """Yields the answers until the end of the stream."""
+        """Yields response frames until the stream closes."""
         while True:
             while self._unpacker.frames:
                 yield self._unpacker.frames.popleft()

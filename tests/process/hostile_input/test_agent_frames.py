@@ -14,7 +14,7 @@ from tools.lab.waiting import DEADLINE_S
 
 
 def _link(attacked: AttackedFederation, *requests: nodelink_pb2.ConnectRequest) -> nodelink_pb2.LinkGoodbye:
-    """Sends these frames as an agent; the goodbye that ends the stream."""
+    """Sends these frames as an agent, and returns the goodbye that closes the stream."""
     with grpc.insecure_channel(attacked.address) as channel:
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(channel)
         answers = list(stub.Connect(iter(requests), timeout=DEADLINE_S))

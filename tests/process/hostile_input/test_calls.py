@@ -56,7 +56,7 @@ CLEAN = {
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
 
-#: These begin with what is there, which may be nothing.
+#: These watches start with the current state, which may be empty.
 WATCHES = ("WatchConflicts", "WatchAuditEntries")
 
 #: A stream counts as accepted if it stays silent for this long without an error.

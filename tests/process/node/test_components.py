@@ -199,7 +199,7 @@ async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -
 
 
 async def test_updater_service_stops_even_if_the_agent_process_keeps_running(tmp_path: Path) -> None:
-    """As for a wipe: it would install again what is deleted."""
+    """This matters during a wipe, when the service would otherwise reinstall the deleted files."""
     settings, directory = tmp_path / "node.toml", tmp_path / "components"
     settings.write_text("[components.gateway]\nupdater = 'template'\n")
     stop = asyncio.Event()

@@ -32,7 +32,7 @@ MAX_DELTA_BYTES = 10_000
 
 
 class Level:
-    """A controller, and the link to those below it."""
+    """A controller, and the link to its children."""
 
     def __init__(self, directory: Path, above: Level | None = None) -> None:
         self._directory, self._above = directory, above

@@ -15,7 +15,7 @@ from tests.support.fakes.memory_channel import MemoryChannel, MemoryServer
 
 
 class Handlers:
-    """Handlers of bytes, and what became of them."""
+    """Raw byte handlers that record how their calls ended."""
 
     def __init__(self) -> None:
         self.ended = asyncio.Event()

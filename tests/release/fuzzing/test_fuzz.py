@@ -114,7 +114,7 @@ def populate(clients: Clients) -> list[str]:
 
 
 class Fuzz:
-    """Sends requests made by chance, and judges what comes back."""
+    """Sends random requests, and checks the responses."""
 
     def __init__(self, channel: Any, blocking: Any, vocabulary: Vocabulary, seed: int) -> None:
         self._channel = channel

@@ -81,7 +81,7 @@ def try_write(client: Clients, policy: str) -> str:
 
 
 def write_until_rejected(client: Clients) -> list[str]:
-    """Policies that were taken until the disk took no more."""
+    """Creates policies until a write is rejected, and returns the accepted ones."""
     taken: list[str] = []
     while not (reason := try_write(client, f"p{len(taken)}")):
         taken.append(f"p{len(taken)}")

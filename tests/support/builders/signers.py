@@ -43,7 +43,7 @@ class Signer:
         return sign_release(stated, digest, self.key)
 
     def raw_signature(self, digest: str) -> bytes:
-        """Returns what `openssl dgst -sha256 -sign` makes of a file with this digest."""
+        """Returns the signature that `openssl dgst -sha256 -sign` produces for a file with this digest."""
         hashed = bytes.fromhex(digest.removeprefix("sha256:"))
         return self.key.sign(hashed, ec.ECDSA(Prehashed(hashes.SHA256())))
 

@@ -250,7 +250,7 @@ class MemoryServer(grpc.aio.Server):
 
 
 class MemoryLink:
-    """A second address of a server, which a test can cut."""
+    """An additional server address that a test can partition."""
 
     def __init__(self, target: str, address: str = "") -> None:
         self.address = address or f"127.0.0.1:{next(PORTS)}"

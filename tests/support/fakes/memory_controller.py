@@ -42,8 +42,7 @@ T = TypeVar("T")
 ROOT = "global"
 START_MS = 1_700_000_000_000
 
-#: Maximum number of rebuilds until a state no longer changes. Each resolves what controllers one level further down
-#: wrote.
+#: The maximum number of rebuilds until a state is stable. Each rebuild resolves one more downstream level.
 MAX_REPLAYS = 8
 
 
@@ -148,7 +147,7 @@ class MemoryController:
         self.start_incarnation(later)
 
     def start_incarnation(self, incarnation: str) -> None:
-        """Continues with the given incarnation. First appends again what only this log had."""
+        """Continues with the given incarnation, after re-appending the events that only this log had."""
         self.identity = Identity(self.name, self.identity.domain, incarnation)
         while due := self.state.reappend_queue.next_offsets(2):
             commits = [self.commits[offset] for offset in due]
@@ -232,7 +231,7 @@ class MemoryController:
     def revoke_controller(
         self, controller: str, positions: Mapping[StreamId, Position] | None = None
     ) -> facts_pb2.StreamSealed:
-        """Revokes a controller below. Its streams end at the given positions, by default at what is valid here now."""
+        """Revokes a downstream controller. Its streams end at `positions`, by default the currently valid ones."""
         state = self.state
         domain = require_downstream_domain(state, self.identity.domain, controller)
         if positions is None:
@@ -247,7 +246,7 @@ class MemoryController:
         return sealed
 
     def grant_key(self, controller: str, public_key: bytes) -> None:
-        """Grants a new key to a controller below."""
+        """Grants a new key to a downstream controller."""
         domain = require_downstream_domain(self.state, self.identity.domain, controller)
         grant = build_key_grant(self.state, controller, domain, public_key, self.now_ms)
         self.submit(lambda p: p.write(domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"))
@@ -266,7 +265,7 @@ class MemoryController:
         autonomy: authority_pb2.Autonomy | None = None,
         level: authority_pb2.AuthorityLevel = authority_pb2.AUTHORITY_LEVEL_LOCAL,
     ) -> None:
-        """Declares a domain below one of which this controller is master-of-record."""
+        """Declares a child of a domain for which this controller is the master-of-record."""
         served_by = controller.name if controller is not None else ""
         declaration = DomainDeclaration(
             domain=domain,

@@ -1,4 +1,4 @@
-"""A far and thin line for gRPC in memory, on the clock of tests. Messages arrive whole, as with real gRPC."""
+"""A high-latency, low-bandwidth link for in-memory gRPC, on the virtual clock. Messages arrive whole, as in gRPC."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class SlowMemoryLink(MemoryLink):
 
     @property
     def sent_bytes(self) -> int:
-        """The bytes that have taken time on the line so far, in both directions."""
+        """The bytes transmitted so far, in both directions."""
         now_s = time.monotonic()
         waiting_s = sum(max(0.0, wire.idle_at_s - now_s) for wire in (self._up, self._down))
         return self._up.queued_bytes + self._down.queued_bytes - int(waiting_s * self.bytes_per_s)
 
     def reset(self) -> None:
-        """Ends all calls, and loses what is under way. New calls work."""
+        """Aborts all calls, and drops the data in flight. New calls succeed."""
         now_s = time.monotonic()
         for wire in (self._up, self._down):
             wire.queued_bytes -= int(max(0.0, wire.idle_at_s - now_s) * self.bytes_per_s)

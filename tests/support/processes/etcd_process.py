@@ -124,7 +124,7 @@ class EtcdProcess:
         self._running.kill()
 
     def pause(self) -> None:
-        """Pauses etcd: it keeps its connections and answers nothing."""
+        """Pauses etcd, which keeps its connections open but stops responding."""
         assert self._running is not None
         self._running.pause()
 

@@ -1,4 +1,4 @@
-"""Runs our programs by fork from a process that has imported them already: importing takes most of a start.
+"""Forks Souverix programs from a process that has already imported them, because imports dominate startup time.
 
 A forked program is a process like any other: it has its own pid, environment, log and exit status, and obeys signals.
 `tests/unit/controller/test_app.py` starts programs from the beginning.
@@ -24,7 +24,7 @@ from tools.lab.processes import RunningProcess
 
 PROGRAMS = ("controller.main", "souverix.node.main", "souverix.fleetsim.main", "souverix.cli.main")
 
-#: Longest time that a program takes whose end is waited for.
+#: The timeout for a program to exit.
 DEADLINE_S = 120.0
 
 _PR_SET_PDEATHSIG = 1
@@ -87,7 +87,7 @@ def start_process(
 
 
 def run(command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    """Runs one of our programs to its end, as `subprocess.run` does; with what it printed."""
+    """Runs a Souverix program like `subprocess.run`, and captures its output."""
     with tempfile.NamedTemporaryFile("r") as out, tempfile.NamedTemporaryFile("r") as errors:
         words = [str(word) for word in command]
         assert _is_ours(words), words

@@ -37,7 +37,7 @@ def read_shell_blocks(page: str) -> list[str]:
 
 
 class OperatorShell:
-    """One `bash -e` in a machine. It begins in the directory that the machine shares."""
+    """A `bash -e` session on a machine, which starts in the machine's shared directory."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
         self._enter = machine.enter
@@ -58,7 +58,7 @@ class OperatorShell:
             pipe.close()
 
     def run(self, commands: str) -> str:
-        """Runs commands, none of which may fail, and returns what they print. The test's output has both."""
+        """Runs commands that must succeed, and returns their output. Both are echoed to the test's output."""
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None
         assert self._shell.poll() is None, "an earlier command has failed"

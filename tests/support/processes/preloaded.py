@@ -1,4 +1,4 @@
-"""Loads what our programs load when they start, or on first use. Only their fork server imports it."""
+"""Preloads the modules that Souverix programs import at startup or on first use. Only the fork server imports it."""
 
 import gc
 import pkgutil

@@ -102,7 +102,7 @@ class RunningProcess:
         self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """Kills it, and waits until it has ended."""
+        """Kills the process, and waits for it to exit."""
         self._process.kill()
         self._process.wait()
 
@@ -122,7 +122,7 @@ class RunningProcess:
 
 
 class ProcessStarter:
-    """Starts processes for one test. Stops all of them when it ends, the last one first."""
+    """Starts processes for one test, and stops them in reverse order afterwards."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -1,4 +1,4 @@
-"""Fixtures of the command line's tests: scripted controllers."""
+"""Scripted controller fixtures for the CLI tests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _own_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 async def serve() -> AsyncIterator[Serve]:
-    """Starts a scripted controller; returns its address. All end with the test."""
+    """Starts a scripted controller for the duration of the test, and returns its address."""
     servers: list[grpc.aio.Server] = []
 
     async def start(controller: ScriptedController) -> str:

@@ -1,6 +1,4 @@
-"""A controller with scripted answers on a real socket, and runs of the command line with it. Calls without a scripted
-answer end in UNIMPLEMENTED.
-"""
+"""Runs the CLI against a controller with scripted replies. Calls without a scripted reply fail with UNIMPLEMENTED."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ from souverix.v1 import node_pb2
 
 @dataclass(frozen=True, slots=True)
 class ErrorReply:
-    """An answer that ends the call with a status."""
+    """A reply that fails the call with a status."""
 
     code: grpc.StatusCode
     message: str = "scripted"
@@ -59,11 +57,11 @@ class ErrorReply:
 
 @dataclass(frozen=True, slots=True)
 class NoReply:
-    """An answer that never comes."""
+    """Makes the call hang without a reply."""
 
 
 Answer = Message | ErrorReply | NoReply
-# The answers of one call: one, or those of a stream in order.
+# The replies to one call: a single reply, or a stream's replies in order.
 Turn = Answer | Sequence[Answer]
 
 
@@ -169,7 +167,7 @@ class CliResult:
 
 
 async def ctl(*arguments: str) -> CliResult:
-    """Runs the command line in this process, with its output as in a pipe."""
+    """Runs the CLI in this process, and captures its output as a pipe would."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         exit_code = await asyncio.to_thread(run, arguments)

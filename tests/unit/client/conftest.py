@@ -1,4 +1,4 @@
-"""Fixtures of the client's tests: the scripted controllers of the command line's tests."""
+"""The client tests reuse the scripted controllers of the CLI tests."""
 
 from __future__ import annotations
 

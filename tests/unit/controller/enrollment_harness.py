@@ -1,6 +1,4 @@
-"""A running controller with its domain's authority and an enrollment listener, with mutual TLS over real sockets; and
-machines that enroll.
-"""
+"""Runs a controller with its domain's CA, mTLS and an enrollment listener, and enrolls machines."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ RELAY = enrollment_pb2.ENROLLMENT_KIND_RELAY
 
 @dataclass
 class EnrollmentHarness:
-    """The running controller, stubs of an administrator, and what new machines need."""
+    """A running controller, an administrator's stubs, and the inputs for enrolling a machine."""
 
     federation: LocalFederation
     replica: Replica

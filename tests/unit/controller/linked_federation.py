@@ -114,7 +114,7 @@ class ControllerTree:
         return place
 
     async def start(self) -> None:
-        """Starts all, parents first, and waits until each knows its place in the tree."""
+        """Starts all controllers, parents first, and waits until each knows its position in the tree."""
         for place in self.places.values():
             await place.start()
         for place in self.places.values():

@@ -76,7 +76,7 @@ METHODS = {
     if service.full_name.startswith("souverix.v1.")
 }
 
-#: A stream that does not end by itself is read for so many seconds.
+#: How long to read a stream that never closes, in seconds.
 STREAM_S = 0.03
 
 
@@ -160,9 +160,9 @@ class Neighbours:
         await until(is_linked, "the session of zone A")
 
     async def sync(self) -> None:
-        """Returns when a new write has crossed each link that is not cut, in both directions."""
+        """Waits until a new write has crossed each connected link in both directions."""
         zones = ["zone-b"] if self.is_cut else ["zone-a", "zone-b"]
-        for _ in range(2):  # Controllers answer to what arrives, such as with the record of a conflict.
+        for _ in range(2):  # Receiving events can cause more writes, such as conflict records.
             probe = f"probe-{next(self._numbers)}"
             for domain in ("global", *zones):
                 fields = {"domain": domain, "policy_id": probe, "spec": {"tags": ["no-node"]}}
@@ -278,7 +278,7 @@ class Neighbours:
         for name, spec in policies.items():
             await self.as_root("global", "CreatePolicy", domain="global", policy_id=name, spec=spec)
         await self.sync()
-        # The operator was an admin. The zone edited his binding during a cut, and the region demoted him later.
+        # The operator was an admin. The zone edited that binding during a partition, and the region then demoted it.
         await self.cut()
         key = Key("zone-a", "bindings/operator", ROLE_BINDING)
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):

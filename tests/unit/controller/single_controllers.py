@@ -118,5 +118,5 @@ async def expect_rpc_error(call: Any) -> RpcFailure:
 
 
 async def write_report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
-    """Writes what the node n1 reports."""
+    """Writes a report of the node n1."""
     await root.replica.journal().submit(lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1"))

@@ -21,7 +21,7 @@ FEATURES = tuple(feature.install for feature in (peers, domains, rollouts, confl
 
 
 class UnlinkedFederation:
-    """Controllers below one root key."""
+    """Controllers that share one root key."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -17,7 +17,7 @@ NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 
 
 class MovingSite:
-    """The zone below region a has a node, and has stopped writing to move below the root. The root has none of it."""
+    """A zone with one node, which has stopped writing to move from region a to the root. The root lacks its data."""
 
     def __init__(self) -> None:
         self.root = root = root_controller()

@@ -1,4 +1,4 @@
-"""Two sessions on a model of a slow line: a rate and a delay in each direction, and cuts. Time is virtual."""
+"""Two sessions on a simulated slow link with per-direction bandwidth and delay, and disconnects. Time is virtual."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HEADER_BYTES = 90
 
 
 class End(SessionEnd):
-    """A side whose frames pass its transport. Its clock may differ from the line's time."""
+    """A session end whose frames pass through the transport. Its clock may be skewed."""
 
     commits_a_reading = 1000
 
@@ -46,7 +46,7 @@ class SlowLink:
         self.kbit_per_s, self.round_trip_ms = kbit_per_s, round_trip_ms
         self.now_ms = 0
         self.sessions = 0
-        #: Bytes that the line has carried, in both directions.
+        #: The bytes transferred in both directions.
         self.carried_bytes = 0
         self._controllers = (child, parent)
         self._paths = (PeerPath(), PeerPath())
@@ -72,7 +72,7 @@ class SlowLink:
         self.run_until(lambda: self.now_ms >= end_ms, for_s + 1)
 
     def run_until(self, is_done: Callable[[], object], limit_s: float, cut_s: int = 0) -> float:
-        """Returns the seconds until the condition held. Cuts the line every `cut_s` seconds."""
+        """Returns the seconds until the condition holds. Disconnects every `cut_s` seconds."""
         began_ms = self.now_ms
         while not is_done():
             assert self.now_ms - began_ms < limit_s * 1000, f"not done after {limit_s} s"

@@ -12,7 +12,7 @@ from tests.support.fakes.memory_controller import ROOT, MemoryController, child_
 
 
 def compare_both_logs(one: MemoryController, other: MemoryController) -> LogComparison:
-    """The comparison of the first, with the second's digests taken in."""
+    """Returns the first controller's log comparison, after it has received the second one's digests."""
     mine, theirs = LogComparison(one.state.streams.copy), LogComparison(other.state.streams.copy)
     mine.digests()
     for page in theirs.digests():

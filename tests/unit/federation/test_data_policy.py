@@ -19,7 +19,7 @@ INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)
 
 
 def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None:
-    """Declares what the controller's domain keeps."""
+    """Declares which data stays in the controller's domain."""
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(parent=ROOT, restricted_data=kinds)
     controller.submit(lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a"))

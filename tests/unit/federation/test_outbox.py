@@ -80,7 +80,7 @@ def spans(runs: sync_pb2.Runs) -> list[tuple[StreamId, int, int]]:
 
 
 def take_ready(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
-    """Stream, first and last number of the runs that are ready, which are taken out."""
+    """Dequeues the ready batches, and returns the stream and the first and last sequence number of each."""
     found = []
     for runs, size in frames(outbox):
         assert size == sum(len(e) for run in runs.runs for e in run.events)

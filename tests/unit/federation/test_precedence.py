@@ -39,7 +39,7 @@ class Fleet:
         self.sync()
 
     def sync(self) -> None:
-        """Everybody receives what the others hold."""
+        """Replicates all events to all controllers."""
         for _ in range(2):
             for one, another in itertools.permutations((self.root, self.zone, self.other), 2):
                 one.receive_from(another)

@@ -93,7 +93,7 @@ def test_lowest_position_of_several_revocations_applies(tree: CompromisedTree) -
 
 
 def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: CompromisedTree) -> None:
-    """The zone declares a domain below it after it was taken over; its controller's writes rest on that."""
+    """The compromised zone declares a child domain, and the child controller's writes depend on that record."""
     evil = child_controller(tree.zone, "evil-control", "evil")
     evil.write_policy("evil", "evil", subject="policies/p2")
     tree.region.receive_from(tree.zone)

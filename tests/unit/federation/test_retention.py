@@ -42,7 +42,7 @@ def report(controller: MemoryController, version: str, node: str = "n1") -> Writ
 
 
 def keep_days(controller: MemoryController, days: int) -> int:
-    """Removes what was replaced more than some days ago. Returns how many events that were."""
+    """Prunes the events that were superseded more than the given days ago. Returns their number."""
     cutoff_ms = controller.now_ms - days * DAY_MS
     superseded = SupersededEventFinder(
         partial(can_prune_stream, controller.state, controller.identity.domain),

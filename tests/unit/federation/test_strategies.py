@@ -37,7 +37,7 @@ class Fleet:
         self.sync()
 
     def sync(self) -> None:
-        """Everybody receives what the others hold."""
+        """Replicates all events to all controllers."""
         for one, another in itertools.permutations(self.all, 2):
             one.receive_from(another)
 

@@ -31,7 +31,7 @@ def begin(root: MemoryController, to: str, *, force: bool = False) -> authority_
 
 
 def settle(controller: MemoryController) -> int:
-    """Writes what is due; how much it was."""
+    """Writes the pending records, and returns their number."""
     me, state = controller.name, controller.state
     due: list[tuple[Key, Message]] = [
         (release_key(release.domain), release) for release in find_pending_releases(state, me)

@@ -252,7 +252,7 @@ def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
     assert tree.rejection_reason(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
 
 
-# The exporter itself is in hostile hands: it signs what it likes.
+# A compromised exporter, which can sign anything.
 
 
 def resealed(run: event_pb2.Run, by: Ed25519Signer) -> event_pb2.Run:

@@ -88,7 +88,7 @@ def test_backup_truncated_at_any_offset_is_rejected(data: bytes, key: Encryption
     if key is None:
         ends.remove(len(data) - 1)  # tar's end marker carries no data
         ends.remove(len(data) - 1024)
-    # Between two members, or two pieces, nothing but what follows is missing.
+    # A truncation between two members or chunks leaves everything before it intact.
     with tarfile.open(fileobj=io.BytesIO(PLAIN)) as archive:
         ends |= {entry.offset for entry in archive} if key is None else set()
     for end in ends:
@@ -113,7 +113,7 @@ def test_modified_byte_is_detected(data: bytes, key: EncryptionKey | None) -> No
             assert read_backup(bytes(changed), key) == MEMBERS, at
         except InvalidBackup:
             continue
-        # Only what tar does not use can differ: the blanks after a member.
+        # Only the padding after a member can differ, because tar ignores it.
         assert key is None, at
         assert data[at] == 0, at
 

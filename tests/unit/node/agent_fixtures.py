@@ -22,7 +22,7 @@ from tests.support.builders.components import APP, Document, running_app
 
 NODE = "edge-7"
 
-#: Closes what it holds when the present test ends.
+#: Resources to close after the current test.
 AFTER_TEST = ExitStack()
 
 NOW_US = 1_800_000_000_000_000

@@ -1,4 +1,4 @@
-"""Starts programs of ours as real processes, and stops them."""
+"""Starts and stops Souverix programs as real processes."""
 
 from __future__ import annotations
 

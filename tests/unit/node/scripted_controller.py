@@ -40,7 +40,7 @@ class Script:
 
 
 class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
-    """Records what agents send, and answers by its script."""
+    """Records the agents' frames, and replies according to a script."""
 
     def __init__(self) -> None:
         self.script = Script()

@@ -53,7 +53,7 @@ def relay(tmp_path: Path, session: RelaySession, times_s: list[float]) -> Iterat
 
 
 class Agent:
-    """An agent's stream at the relay. None ends what it sends."""
+    """An agent's stream at the relay. None closes its sending side."""
 
     def __init__(self, relay: RelayServer, node: str) -> None:
         self.requests: asyncio.Queue[Request | None] = asyncio.Queue()

@@ -50,7 +50,7 @@ class Machine(SyntheticHost):
 
 @dataclass
 class ReporterHarness:
-    """A node with a reporter, and what varies."""
+    """A node with a reporter, and inputs that a test can change."""
 
     path: Path
     store: Database

@@ -44,7 +44,7 @@ class Peers:
         self.sender.start(Resumption(**build_resumption(self.reassembler)).held)
 
     def carry(self, frame: Any) -> Iterator[Any]:
-        """Yields what the receiver makes of each message."""
+        """Yields the receiver's result for each message."""
         message = self.sender.send(frame, 0.0)
         while message is not None:
             assert message.ByteSize() < FRAGMENT_LIMIT_BYTES + SLACK_BYTES + 100

@@ -43,7 +43,7 @@ def node() -> Credentials:
 
 
 def under(root: IssuingCa) -> list[bytes]:
-    """The zone's chain after a root has signed the key of the top authority."""
+    """Returns the zone's chain after a root CA has signed the top-level CA's key."""
     top = root.issue_successor(TOP.key.public_key(), TOP.certificate, NOW)
     return [to_der(ZONE.certificate), to_der(top)]
 

@@ -181,7 +181,7 @@ def test_unsigned_and_hmac_tokens_are_rejected(provider: Provider, algorithm: An
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS512"])
 def test_public_key_cannot_be_used_as_an_hmac_secret(algorithm: str) -> None:
-    """Algorithm confusion: what everybody may know, used as the key of an HMAC."""
+    """An algorithm confusion attack, which uses the public key as the HMAC secret."""
     provider = Provider(rsa_key(), "RS256")
     public = rsa_key().public_key()
     for secret in (

@@ -49,7 +49,7 @@ class Gateway:
         self.component = Component("gateway", settings, path, path, monotonic_s=lambda: self.now_s)
 
     def store(self, *files: str) -> str:
-        """Stores an archive as the agent does with what it fetched. Returns its digest."""
+        """Stores an archive as the agent stores a download. Returns its digest."""
         content = io.BytesIO()
         with tarfile.open(fileobj=content, mode="w") as tar:
             for name in files:

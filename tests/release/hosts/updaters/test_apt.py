@@ -119,7 +119,7 @@ def versions(machine: Machine) -> str:
 
 @pytest.fixture
 def preinstalled(machine: Machine, shared: Path, workdir: Path) -> Updater:
-    """The updater of a pair that came with the machine, and is in no source."""
+    """The updater of a preinstalled package pair that no repository offers."""
     machine.run("dpkg", "--install", *(str(release.payload) for release in pair(workdir, "1")))
     machine.run("apt-mark", "auto", "common")
     return Updater(shared / "updaters" / "apt", workdir, {"PACKAGE": "gateway"}, machine)

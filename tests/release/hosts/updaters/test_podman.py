@@ -27,7 +27,7 @@ pytestmark = pytest.mark.timeout(600)
 
 IMAGE = "localhost/gateway"
 
-# The container is seen to run by what it writes down.
+# The container writes a file to prove that it runs.
 WORKS = "cat /version /data/config.json > /data/running; exec sleep infinity"
 
 MAKE_IMAGE = """

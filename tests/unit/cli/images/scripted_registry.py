@@ -1,4 +1,4 @@
-"""A registry whose answers a test scripts: for what no real one here has, and for what no good one does."""
+"""A scripted registry, for features that the real test registry lacks and for misbehaviour."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that show a certificate, and the controller of a region that checks them."""
+"""Fake calls that present a client certificate, and a regional authenticator that checks them."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def test_clients_of_local_and_ancestor_domains_are_authenticated(region: Region)
 
 
 def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -> None:
-    """By what is stated above: before the own chain is another, and after it, until they are left out."""
+    """The parent's records decide, both before and after the local chain changes, until they omit the CA."""
     tree, now = region.tree, region.now
     old = {domain: tree.authorities[domain] for domain in ("global", "region-a")}
     new = {"global": create_child_ca(tree.root, "global", now)}

@@ -1,4 +1,4 @@
-"""Demands attestation, and answers challenges as an agent does."""
+"""Requests attestations, and answers challenges as an agent would."""
 
 from __future__ import annotations
 

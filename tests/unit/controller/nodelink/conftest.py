@@ -14,7 +14,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedRelay
 
 @pytest.fixture
 def directory(tmp_path: Path) -> ControllerDirectory:
-    """Where a controller keeps what it must remember."""
+    """The controller's persistent files."""
     return ControllerDirectory(tmp_path / "controller")
 
 

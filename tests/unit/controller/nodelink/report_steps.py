@@ -1,4 +1,4 @@
-"""Reports of an agent, and what is written of them."""
+"""Builds agent reports, and inspects the events that they produce."""
 
 from __future__ import annotations
 

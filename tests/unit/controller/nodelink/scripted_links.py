@@ -115,7 +115,7 @@ class ScriptedAgent:
                     return frame
 
     async def is_silent_for(self, seconds: float) -> bool:
-        """Returns whether only answers to heartbeats arrive for a while. Ends the stream."""
+        """Returns whether only heartbeat responses arrive for `seconds`. Closes the stream."""
         try:
             async with asyncio.timeout(seconds):
                 frame = await self.call.read()
@@ -130,7 +130,7 @@ class ScriptedAgent:
 def sign_challenge(
     key: Ed25519Signer, vouching: Credentials | None, words: tuple[str, str, str, str], nonce: bytes
 ) -> nodelink_pb2.AgentProof:
-    """Returns the answer to a challenge. `message` are controller, node, source and run."""
+    """Returns the proof for a challenge. `message` holds the controller, node, source and agent instance."""
     proof = nodelink_pb2.AgentProof(signature=key.sign(proof_message(*words, nonce)))
     if vouching is not None:
         proof.voucher.certificate = to_der(vouching.leaf)

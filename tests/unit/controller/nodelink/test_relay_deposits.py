@@ -123,7 +123,7 @@ async def test_a_relay_cannot_forge_a_deposit(
     assert controller.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     found = controller.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED, reason, "relay-1")
-    # The node is not to blame: it comes back as ever, and what it has itself takes effect.
+    # The node is not penalized: it reconnects normally, and its own backlog is applied.
     assert (await relay.connect_node(0, "n1", backlog_reports=1, oldest_report=1)).welcome.locked
 
 

@@ -37,7 +37,7 @@ class MtlsHarness:
         return self.tree.leaf(ROOT, kind, name, at=at).read()
 
     async def revoke(self, principal: str) -> None:
-        """Revokes what an identity has so far."""
+        """Revokes all certificates issued to an identity so far."""
         spec = revocation_pb2.RevocationSpec(reason="lost")
         spec.certificates.identity.principal = principal
         before = self.tree.made_at + timedelta(seconds=1)

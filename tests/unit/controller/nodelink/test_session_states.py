@@ -18,7 +18,7 @@ from souverix.v1 import reconnect_pb2
 
 S, T = SessionState, SessionTrigger
 
-#: Where steps lead; what is not here changes nothing.
+#: The state that each trigger leads to. Unlisted combinations change nothing.
 EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
     S.GREETED: {T.CAPACITY_FREE: S.CHALLENGED, T.RATE_LIMITED: S.DEFERRED, T.REJECTED: S.REJECTED, T.LOST: S.ENDED},
     S.CHALLENGED: {

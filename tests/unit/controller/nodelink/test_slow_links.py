@@ -61,7 +61,7 @@ class LargeHost(SyntheticHost):
 
 @dataclass
 class SlowLinkHarness:
-    """A controller, a slow line, and what agents dial."""
+    """A controller, a slow link, and the address that agents dial."""
 
     controller: Controller
     path: Path

@@ -119,7 +119,7 @@ def test_invalid_chunk_number_is_rejected() -> None:
 
 
 def resealed(change: Callable[[list[bytes]], None]) -> nodelink_pb2.ReplayChunk:
-    """A chunk whose chain is right for what it holds after a change."""
+    """Returns a modified chunk with a recomputed hash chain."""
     chunk = Sender(4, 4).chunks[0]
     raws = list(chunk.reports)
     change(raws)

@@ -47,7 +47,7 @@ class Region:
         self._controller = controller
 
     def state_authorities(self, *authorities: IssuingCa) -> None:
-        """The statement of the controller above."""
+        """Writes the parent controller's CA record."""
         fact = facts_pb2.CertificateAuthority(domain=REGION, certificates=[to_der(a.certificate) for a in authorities])
         self.root.submit(
             lambda p: p.write(REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test")

@@ -59,7 +59,7 @@ def summarize_uncached(controller: MemoryController) -> dict[str, NodeSummary | 
 
 
 def check_totals(columns: NodeColumns) -> None:
-    """Sums kept in step are those counted from the rows."""
+    """Asserts that the incrementally maintained totals equal a recount of the rows."""
     for domains in (*((d,) for d in DOMAINS), DOMAINS):
         codes = [columns.values["domain"].existing_code(domain) for domain in domains]
         sums = columns.totals.aggregate([code for code in codes if code])

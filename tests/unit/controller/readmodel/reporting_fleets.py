@@ -82,7 +82,7 @@ class ReportingFleet(RandomFleet):
         self._write(subject, ACTUAL_STATE, report, unconfirmed=False)
 
     def _change_field(self, message: Any, name: str = "") -> None:
-        """Changes a field at any depth. They are taken from the contract, so new ones are tried too."""
+        """Changes a field at any depth. Fields come from the schema, so new ones are covered automatically."""
         rng, fields = self.rng, message.DESCRIPTOR.fields_by_name
         field = fields[name or rng.choice(sorted(fields))]
         value, inner = getattr(message, field.name), field.message_type

@@ -70,14 +70,14 @@ class ReplicaInstance:
         return self._hashes[offset]
 
     async def begin(self) -> None:
-        """As a replica does: the store, what it holds of rows, the tail."""
+        """Starts like a replica: opens the store, loads its rows, and replays the tail of the log."""
         if await self.store.open(b"n" * 16, self.hash_before) is not None:
             await self.live.restore(self.store)
         self.follow()
         self.live.start()
 
     def follow(self) -> None:
-        """Applies what the log has beyond this."""
+        """Applies the remaining commits in the log."""
         for commit in self._controller.commits[self.state.next_offset :]:
             again = event_pb2.Commit.FromString(commit.SerializeToString())
             applied = self.state.apply(commit.offset, again)
@@ -97,12 +97,12 @@ class ReplicaInstance:
             await self.store.wait_for_writer()
 
     async def end(self) -> Path:
-        """Ends in order; the store's file."""
+        """Shuts down cleanly, and returns the store's file."""
         await self.store.close()
         return self._path
 
     async def break_off(self) -> Path:
-        """Ends as a process that is killed; a file with what was written last."""
+        """Simulates a crash, and returns a file with the last written state."""
         left = self._path.parent / "left"
         left.mkdir()
         files = list(self._path.parent.glob(f"{self._path.name}*"))
@@ -123,7 +123,7 @@ def made_anew(controller: MemoryController) -> LiveColumns:
 
 @examples(percent=40)
 @given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet, SupplyFleet]))
-# A node that was found not to exist came into being before that was stored.
+# A node was created after it had been found missing, but before that result was stored.
 @example(seed=4588, fleet_type=RandomFleet)
 def test_restored_columns_match_a_rebuild_from_the_log(
     tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]

@@ -37,7 +37,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class CompactingReplica:
-    """A replica, and its compaction as a test has it look."""
+    """A replica whose compaction runs only when the test triggers it."""
 
     def __init__(self, directory: Path, name: str, limit_bytes: int | None = None) -> None:
         data_dir = directory / name

@@ -80,7 +80,7 @@ class JournalHarness:
         )
 
     async def write(self, number: int, version: str = "v1") -> CommitResult[int]:
-        """Writes a policy; the value is the number its event was given."""
+        """Writes a policy. The result is its event's sequence number."""
         return await self.journal.submit(lambda p: put(p, number, version))
 
     def version(self, number: int) -> str | None:

@@ -40,7 +40,7 @@ MAY_WRITE_POLICIES = authority_pb2.Autonomy(can_modify_policies=True)
 
 
 class Link:
-    """The links of the controller: up or down, and what goes over them."""
+    """Fake links that can be up or down, and that record their traffic."""
 
     def __init__(self) -> None:
         self.up: set[str] = set()

@@ -49,7 +49,7 @@ class PartitionedZone:
         self.root, self.zone = root, here
 
     async def declare(self, key: Key, body: Any) -> None:
-        """Creates a resource at the root, and lets the zone know."""
+        """Creates a resource at the root, and replicates it to the zone."""
         await self.root.write(Key(*key[:2], EXISTENCE), EXISTS)
         await _write(self.root, key, body)
         await self.zone.receive_from(self.root)

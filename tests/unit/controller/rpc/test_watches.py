@@ -27,7 +27,7 @@ LOG = b"this log"
 
 
 class Specs:
-    """Shows node specs of the root's domain by subject; the region "hidden" is not to be seen."""
+    """A view of the root domain's node specs by subject, which excludes the region "hidden"."""
 
     def __init__(self, controller: MemoryController) -> None:
         self._state = controller.state

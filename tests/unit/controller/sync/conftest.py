@@ -18,7 +18,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
 
 @pytest.fixture
 async def pair(tree: ControllerTree) -> ControllerTree:
-    """ "global" and below it "zone", linked."""
+    """ "global" and its connected child "zone"."""
     tree.add("global")
     tree.add("zone", "global")
     await tree.start()

@@ -44,7 +44,7 @@ from tools.lab.waiting import DEADLINE_S, until
 
 
 async def keep(pair: ControllerTree, kind: data_policy_pb2.DataKind) -> None:
-    """Declares what the zone keeps, and waits until the domain above knows it."""
+    """Declares which data stays in the zone, and waits until the parent knows."""
     await write_domain_description(pair["zone"], domain_pb2.DomainSpec(parent="global", restricted_data=[kind]))
     state = pair["global"].replica.state
     await until(lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above")

@@ -1,4 +1,4 @@
-"""Calls the shipped updaters as the agent does, and cuts them off in the middle."""
+"""Calls the shipped updaters as the agent does, and interrupts them."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class Updater:
         return parse_inspection(output, FileChecker(lambda: 0.0))
 
     def interrupt_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
-        """Calls the verb again and again. Each time it is killed one program later, until it gets to its end.
+        """Calls the verb repeatedly, killing it one subprocess later each time, until it completes.
 
         Yields after each kill.
         """

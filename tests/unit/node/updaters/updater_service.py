@@ -44,7 +44,7 @@ class Application:
         return records.read_record(self._shared, records.ComponentRecord) or records.ComponentRecord()
 
     def after(self, action: Callable[[], object]) -> tuple[UpdateState, str]:
-        """Returns how the update ends that follows from an action, and why."""
+        """Runs an action, and returns the final state and reason of the resulting update."""
         before = self.record.history[:1]
         action()
         self._process.wait_until(lambda: self.record.history[:1] != before, "an update ends", within_s=180)

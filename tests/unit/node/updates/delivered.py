@@ -1,4 +1,4 @@
-"""Components for the updater `files`, whose version 1 came with the machine."""
+"""Components for the `files` updater, with version 1 preinstalled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def install_by_hand(directory: Path) -> None:
 
 
 def store_archive(directory: Path, *files: str) -> str:
-    """Stores an archive as the agent does with what it fetched. Returns its digest."""
+    """Stores an archive as the agent stores a download. Returns its digest."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as tar:
         for name in files:

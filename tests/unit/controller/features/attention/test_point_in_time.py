@@ -39,7 +39,7 @@ async def moment() -> Timestamp:
 
 
 def without_time_fields(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
-    """An item without what depends on the time of the answer."""
+    """Returns an item without the fields that depend on the response time."""
     for field in ("score", "score_parts", "as_of_time"):
         item.ClearField(field)
     return item

@@ -17,7 +17,7 @@ POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 
 class ConflictingPair:
-    """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
+    """A zone that is its own master-of-record, and a root that has also written to the zone's domain."""
 
     def __init__(self, root: Controller, zone: Controller) -> None:
         self.root, self.zone = root, zone

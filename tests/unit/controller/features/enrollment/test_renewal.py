@@ -120,7 +120,7 @@ async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(zone: Enr
     error = await expect_rpc_error(request_renewal(zone, taken, taken))
     assert error.info.reason == "CERTIFICATE_REVOKED"
     assert "was renewed from a certificate that was revoked" in error.message
-    # Of what was issued here it is known whose it is, by its fingerprint alone.
+    # For a locally issued certificate, the fingerprint alone identifies the owner.
     spec = (
         await zone.stub.RevokeCertificate(
             revocation_pb2.RevokeCertificateRequest(fingerprint=fingerprint(taken.leaf), reason="stolen")

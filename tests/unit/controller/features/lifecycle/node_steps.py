@@ -21,7 +21,7 @@ OK = node_pb2.RUNTIME_HEALTH_OK
 
 
 async def submit(controller: Controller, *decisions: Callable[[Proposal], object]) -> None:
-    """Commits what all of them draft, in one commit."""
+    """Commits all the given drafts in one commit."""
 
     def decide(proposal: Proposal) -> None:
         for decision in decisions:

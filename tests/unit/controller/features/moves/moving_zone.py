@@ -1,4 +1,4 @@
-"""A zone that moves from region a below region b, with real controllers and sessions."""
+"""A zone that moves from region a to region b, with real controllers and sessions."""
 
 from __future__ import annotations
 

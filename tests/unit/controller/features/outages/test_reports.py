@@ -59,7 +59,7 @@ class Fleet(Neighbours):
 
 
 def decided_resources(report: Any) -> set[str]:
-    """Returns the ids of the resources; those decided above the link with "^"."""
+    """Returns the resource IDs. Those that were decided upstream of the link are marked with "^"."""
     return {"^" * d.upstream + d.entry.record.resource.rpartition("/")[2] for d in report.decisions}
 
 

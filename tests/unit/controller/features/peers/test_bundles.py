@@ -116,7 +116,7 @@ async def test_interrupted_import_is_audited_and_resumes(tmp_path: Path) -> None
         taken = count_received(zone) - held_before
         assert 0 < taken < COMMITS * POLICIES_A_COMMIT
         assert f" {taken} events applied" in broken_off.message
-        # Until all of it is here, the peer's word of what it holds is not taken down either.
+        # The peer's acknowledgements are not recorded either, until the bundle is complete.
         assert BundleLedger(zone.directory / "bundles").get_latest_create_time_ms(OTHERS) == 0
 
         held = zone.directory / "bundles"

@@ -32,7 +32,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
 
 
 class Tree:
-    """global-control above region-a-control above edge-zone-a1-control."""
+    """The chain global-control, region-a-control, edge-zone-a1-control."""
 
     def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
         self.root, self.region, self.zone = root, region, zone

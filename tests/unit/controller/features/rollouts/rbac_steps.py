@@ -45,7 +45,7 @@ V2 = node_pb2.DesiredState(components=app("2.0"))
 
 @contextlib.asynccontextmanager
 async def serve_with_rbac(directory: Path) -> AsyncIterator[Controller]:
-    """The domains are "region" with "zone" below it, and "other"."""
+    """Runs a controller with the domains "region", its child "zone", and "other"."""
     async with serve_root(directory, access=AccessSection("enforce", ("user:admin",))) as controller:
         for domain, parent, role, members in (
             ("region", "global", options_pb2.ROLE_OPERATOR, ["user:olga"]),
@@ -82,7 +82,7 @@ async def add_node(controller: Controller, node: str, domain: str = "zone", **fi
 
 
 async def write_unchecked(controller: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
-    """Writes a fact past all rules, as it comes from another controller."""
+    """Writes a record without admission checks, as if it had been replicated from another controller."""
 
     def draft(proposal: Proposal) -> None:
         if key.aspect == POLICY:

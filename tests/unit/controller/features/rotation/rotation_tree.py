@@ -88,7 +88,7 @@ class RotationTree:
         await until(are_listed, f"the stragglers {expected}")
 
     async def add_node(self, domain: str, node: str, *, follows: bool = True) -> tuple[Credentials, SigningKey]:
-        """Records what a controller knows of a node that was connected once. Returns its certificate and its key."""
+        """Writes the records of a previously connected node. Returns its certificate and key."""
         creation = node_pb2.CreateNodeRequest(domain=domain, node_id=node)
         await asyncio.to_thread(self.operator.call, creation, domain)
         directory = self.federation.certificates.leaf(domain, Kind.NODE, node)

@@ -28,6 +28,6 @@ def build_expectation(
     on_failure: int = attestation_pb2.FAILURE_ACTION_ATTENTION,
     rules: Mapping[str, set[int]] | None = None,
 ) -> EffectiveAttestationPolicy:
-    """Returns what is expected: pinned registers, and rules by register."""
+    """Returns an expectation with pinned registers and per-register rules."""
     made = tuple((name, frozenset(map(register_value, allowed))) for name, allowed in (rules or {}).items())
     return EffectiveAttestationPolicy(made, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)

@@ -9,7 +9,7 @@ from souverix.v1 import connectivity_pb2
 
 E, M = LinkEvidence, Mode
 
-#: Where evidence leads; what is not here changes nothing.
+#: The mode that each kind of evidence leads to. Unlisted combinations change nothing.
 EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
     M.UNKNOWN: {E.LINKED: M.LIVE, E.LINKED_HIGH_LATENCY: M.DELAYED, E.LINKED_WITH_BACKLOG: M.RETURNING},
     M.LIVE: {

@@ -450,8 +450,8 @@ def test_sweep_matches_a_per_node_model(steps: list[tuple[str, int, float, float
             model.receive(rtt_s, now_s)
             table.record_heartbeat(node, rtt_s, 0, now_s)
         now_s += wait_s
-        for each in models:
-            each.sweep(now_s)
+        for node_model in models:
+            node_model.sweep(now_s)
         take(list(swept(table, now_s)))
     assert seen == [model.history for model in models]
 

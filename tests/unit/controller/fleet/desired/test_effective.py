@@ -14,7 +14,7 @@ NODE = "nodes/n1"
 
 @pytest.fixture
 def tree() -> MemoryController:
-    """The root with a region and a zone below it, all of them its own."""
+    """A root controller that also manages a region and a zone."""
     root = root_controller()
     root.declare("region-a", ROOT)
     root.declare("edge-a1", "region-a")

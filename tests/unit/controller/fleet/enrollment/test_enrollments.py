@@ -60,7 +60,7 @@ class Zone:
     def comes(
         self, token: tokens.PresentedToken, node: str = "n1", key: bytes = b"k" * 32, pending: int = 0
     ) -> EnrollmentDecision:
-        """A machine comes, and what follows is written."""
+        """Processes a machine's enrollment request, and commits the result."""
         newcomer = TokenApplicant(node, token, key, "ipv4:192.0.2.7:4711")
 
         def certificate(kind: Any) -> bytes:

@@ -39,7 +39,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
 
 
 async def publish(tree: ControllerTree, version: str, domain: str = "global") -> artifact_pb2.ArtifactSpec:
-    """Declares an image at the top, for amd64 and arm64. All versions share their first layer."""
+    """Declares an image at the root, for amd64 and arm64. All versions share their first layer."""
     blobs, top, architectures = Blobs(), tree["global"], ("amd64", "arm64")
     digest = blobs.index(*(blobs.manifest(a, a.encode(), f"{a} {version}".encode()) for a in architectures))
     for name, data in blobs.items():

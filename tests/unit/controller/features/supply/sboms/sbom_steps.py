@@ -1,4 +1,4 @@
-"""Releases with SBOMs, nodes that run them, and what controllers answer about Log4Shell."""
+"""Declares releases with SBOMs and nodes that run them, and queries their exposure to Log4Shell."""
 
 from __future__ import annotations
 
