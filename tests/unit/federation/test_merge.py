@@ -73,7 +73,7 @@ def merge_all(writes: list[Write]) -> Siblings:
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[Write]:
-    """Generates realistic writes: each controller cites the writes it has received, and numbers its own without gaps."""
+    """Generates realistic writes: each controller cites what it has received, and numbers its own without gaps."""
     rng = random.Random(draw(st.integers(0, 2**32)))
     origins = [A, B, C, Origin("a", "2")]
     here: dict[Origin, list[Write]] = {origin: [] for origin in origins}

@@ -54,7 +54,7 @@ def test_illegal_transition_error_lists_the_legal_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request", "field"),
+    ("incomplete", "field"),
     [
         (TransitionRequest(T.QUARANTINE, exit_condition="x"), "reason"),
         (TransitionRequest(T.QUARANTINE, "why"), "exit_condition"),
@@ -69,9 +69,9 @@ def test_illegal_transition_error_lists_the_legal_ones() -> None:
         (TransitionRequest(T.REPLACE_HARDWARE), "hardware"),
     ],
 )
-def test_missing_required_fields_are_reported(request: TransitionRequest, field: str) -> None:
+def test_missing_required_fields_are_reported(incomplete: TransitionRequest, field: str) -> None:
     with pytest.raises(InvalidWrite) as exc_info:
-        apply_transition(at(LifecycleStage.ACTIVE), request, NOW_MS)
+        apply_transition(at(LifecycleStage.ACTIVE), incomplete, NOW_MS)
     assert exc_info.value.metadata["field"] == field
 
 
