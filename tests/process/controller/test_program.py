@@ -25,7 +25,7 @@ from controller.replica.data_format import DATA_FORMAT
 from souverix.v1 import node_pb2
 from tests.support.processes.starter import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tests.unit.controller.root_files import ROOT, edit_config, write_invalid_genesis
-from tests.unit.controller.root_files import create_root_files as create_root_files
+from tests.unit.controller.root_files import root_layout as root_layout
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -40,46 +40,46 @@ def start(start_process: ProcessStarter, federation: LocalFederation, domain: st
 
 
 def test_invalid_configuration_exits_with_the_configuration_error_code(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    write_invalid_genesis(create_root_files)
-    process = start(start_process, create_root_files)
+    write_invalid_genesis(root_layout)
+    process = start(start_process, root_layout)
     assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_CONFIG
     assert "souverix-controller: trust.genesis" in process.log()
     assert "Traceback" not in process.log()
 
 
 def test_port_conflict_exits_and_reports_the_address(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    host, _, port = create_root_files.address("global").rpartition(":")
+    host, _, port = root_layout.address("global").rpartition(":")
     with socket.socket() as other:
         other.bind((host, int(port)))
         other.listen()
-        process = start(start_process, create_root_files)
+        process = start(start_process, root_layout)
         assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_TEMPFAIL
     assert f"listen.address {host}:{port} cannot be bound" in process.log()
     assert "Traceback" not in process.log()
 
 
 def test_unreadable_log_exits_with_an_error_message(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    directory = create_root_files.data_dir("global")
+    directory = root_layout.data_dir("global")
     directory.mkdir()
     DATA_FORMAT.mark(directory)
     (directory / "log.sqlite").write_bytes(b"no database at all, " * 500)
-    process = start(start_process, create_root_files)
+    process = start(start_process, root_layout)
     assert process.wait_for_exit(within_s=DEADLINE_S) == 1
     assert "souverix-controller: event log error: " in process.log()
 
 
 def test_every_service_is_exposed_through_reflection_and_health_checks(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    process = start(start_process, create_root_files)
+    process = start(start_process, root_layout)
     process.wait_for_log('"serving"')
-    with grpc.insecure_channel(create_root_files.address("global")) as channel:
+    with grpc.insecure_channel(root_layout.address("global")) as channel:
         request = reflection_pb2.ServerReflectionRequest(list_services="")
         reflection: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
         reflected = reflection.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S)
@@ -103,28 +103,28 @@ def test_every_service_is_exposed_through_reflection_and_health_checks(
 
 
 def test_health_command_exit_code_reflects_readiness(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    arguments = ["health", "--config", str(create_root_files.config_path("global"))]
-    process = start(start_process, create_root_files)
+    arguments = ["health", "--config", str(root_layout.config_path("global"))]
+    process = start(start_process, root_layout)
     serves = CliRunner().invoke(main, [*arguments, "--wait", str(READY_WITHIN_S)])
     assert (serves.exit_code, serves.stdout) == (0, "replica is ready\n")
     process.stop()
     silent = CliRunner().invoke(main, arguments)
     assert silent.exit_code == 1
-    assert silent.stdout.startswith(f"no response from {create_root_files.address('global')}: ")
+    assert silent.stdout.startswith(f"no response from {root_layout.address('global')}: ")
     assert silent.stdout.count("\n") == 1
 
 
 def test_replica_without_its_log_is_live_but_not_ready(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
     health = f"127.0.0.1:{free_port()}"
-    edit_config(create_root_files, "[listen]", f'[listen]\nhealth_address = "{health}"')
-    edit_config(create_root_files, 'kind = "sqlite"', f'endpoints = ["127.0.0.1:{free_port()}"]')  # nothing listens
-    process = start(start_process, create_root_files)
+    edit_config(root_layout, "[listen]", f'[listen]\nhealth_address = "{health}"')
+    edit_config(root_layout, 'kind = "sqlite"', f'endpoints = ["127.0.0.1:{free_port()}"]')  # nothing listens
+    process = start(start_process, root_layout)
     process.wait_for_port(int(health.rpartition(":")[2]))
-    arguments = ["health", "--config", str(create_root_files.config_path("global"))]
+    arguments = ["health", "--config", str(root_layout.config_path("global"))]
     lives = CliRunner().invoke(main, [*arguments, "--liveness"])
     assert (lives.exit_code, lives.stdout) == (0, "replica is running\n")
     serves = CliRunner().invoke(main, arguments)
@@ -160,15 +160,15 @@ def test_shutdown_is_clean_with_open_sessions_watches_and_node_links(
 
 
 def test_acknowledged_writes_survive_shutdown_under_load(
-    create_root_files: LocalFederation, start_process: ProcessStarter
+    root_layout: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    process = start(start_process, create_root_files)
+    process = start(start_process, root_layout)
     acknowledged: list[str] = []
     go_on = threading.Event()
     go_on.set()
 
     def write(writer: int) -> None:
-        with Clients(create_root_files.address("global")) as clients:
+        with Clients(root_layout.address("global")) as clients:
             for number in range(10_000):
                 if not go_on.is_set():
                     return
@@ -176,7 +176,7 @@ def test_acknowledged_writes_survive_shutdown_under_load(
                 acknowledged.append(f"p-{writer}-{number}")
 
     process.wait_for_log('"serving"')
-    with Clients(create_root_files.address("global")) as clients:
+    with Clients(root_layout.address("global")) as clients:
 
         def has_begun() -> bool:
             with suppress(grpc.RpcError):
@@ -206,9 +206,9 @@ def test_acknowledged_writes_survive_shutdown_under_load(
             writer.result()
     assert "Traceback" not in process.log()
 
-    again = start(start_process, create_root_files)
+    again = start(start_process, root_layout)
     again.wait_for_log('"serving"')
-    with Clients(create_root_files.address("global")) as clients:
+    with Clients(root_layout.address("global")) as clients:
         found: set[str] = set()
         token = ""
         while True:
@@ -221,19 +221,19 @@ def test_acknowledged_writes_survive_shutdown_under_load(
 
 
 def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
-    create_root_files: LocalFederation, start_process: ProcessStarter, etcd_binary: Path
+    root_layout: LocalFederation, start_process: ProcessStarter, etcd_binary: Path
 ) -> None:
-    edit_config(create_root_files, 'kind = "sqlite"', f'kind = "etcd"\netcd_binary = "{etcd_binary}"')
-    process = start(start_process, create_root_files)
+    edit_config(root_layout, 'kind = "sqlite"', f'kind = "etcd"\netcd_binary = "{etcd_binary}"')
+    process = start(start_process, root_layout)
     process.wait_for_log("started embedded etcd")
     process.wait_for_log('"serving"')
-    with Clients(create_root_files.address("global")) as clients:
+    with Clients(root_layout.address("global")) as clients:
         wait_until(
-            lambda: create_root_files.status("global") is not None and create_root_files.status("global").leader,  # type: ignore[union-attr]
+            lambda: root_layout.status("global") is not None and root_layout.status("global").leader,  # type: ignore[union-attr]
             "the leadership",
         )
         clients.create_policy("global", "p", "v1")
-        status = create_root_files.status("global")
+        status = root_layout.status("global")
         assert status is not None
         assert status.log_kind == "etcd"
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()

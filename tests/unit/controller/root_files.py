@@ -14,7 +14,7 @@ ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
 
 @pytest.fixture
-def create_root_files(tmp_path: Path) -> Iterator[LocalFederation]:
+def root_layout(tmp_path: Path) -> Iterator[LocalFederation]:
     """The files of a root's controller, nothing started."""
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         yield federation

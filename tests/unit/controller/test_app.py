@@ -16,8 +16,8 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import LeaderTask
 from souverix.trust.transient_errors import is_transient
-from tests.unit.controller.root_files import create_root_files as create_root_files
 from tests.unit.controller.root_files import edit_config, write_invalid_genesis
+from tests.unit.controller.root_files import root_layout as root_layout
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -98,11 +98,11 @@ def open_address(federation: LocalFederation) -> str:
     ],
 )
 async def test_invalid_configuration_is_rejected_with_its_location(
-    create_root_files: LocalFederation, spoil: Callable[[LocalFederation], str]
+    root_layout: LocalFederation, spoil: Callable[[LocalFederation], str]
 ) -> None:
-    place = spoil(create_root_files)
+    place = spoil(root_layout)
     with pytest.raises(ConfigError) as exc_info:
-        await live(create_root_files)
+        await live(root_layout)
     assert place in str(exc_info.value)
     # A file that is missing may be on a file system that is not mounted yet.
     assert is_transient(exc_info.value) == (spoil in (missing_signing_key, missing_genesis))
@@ -111,16 +111,16 @@ async def test_invalid_configuration_is_rejected_with_its_location(
 # Stopping.
 
 
-async def test_stopping_before_serving_leaks_no_task(create_root_files: LocalFederation) -> None:
+async def test_stopping_before_serving_leaks_no_task(root_layout: LocalFederation) -> None:
     before = asyncio.all_tasks()
-    async with run_replica(load_config(create_root_files.config_path("global"))):
+    async with run_replica(load_config(root_layout.config_path("global"))):
         pass
     await asyncio.sleep(0)
     left = {task for task in asyncio.all_tasks() - before if not task.done()}
     assert not left
 
 
-async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(create_root_files: LocalFederation) -> None:
+async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(root_layout: LocalFederation) -> None:
     leader_tasks: list[asyncio.Task[Any] | None] = []
     close = Journal.close
 
@@ -133,18 +133,18 @@ async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(crea
         await asyncio.Event().wait()
 
     with patch.object(Journal, "close", close_slowly):
-        async with run_replica(load_config(create_root_files.config_path("global"))) as replica:
+        async with run_replica(load_config(root_layout.config_path("global"))) as replica:
             replica.run_on_leader(leader_task)
             await until(lambda: leader_tasks, "the leader task")
     assert leader_tasks[0] not in asyncio.all_tasks()
 
 
-async def test_fatal_replica_error_propagates(create_root_files: LocalFederation) -> None:
+async def test_fatal_replica_error_propagates(root_layout: LocalFederation) -> None:
     async def failing(_: object) -> None:
         raise RuntimeError("a leader task failed")
 
     with pytest.raises(RuntimeError, match="a leader task failed"):
-        await live(create_root_files, failing)
+        await live(root_layout, failing)
 
 
 @pytest.mark.parametrize("task", ["ContinuityGuard.run", "LiveColumns.run", "LogFreshness.run"])
@@ -152,7 +152,7 @@ async def test_fatal_replica_error_propagates(create_root_files: LocalFederation
     ("error", "message"), [(RuntimeError("broken"), "broken"), (asyncio.CancelledError(), "cancelled unexpectedly")]
 )
 async def test_the_failure_of_an_essential_task_stops_the_controller(
-    create_root_files: LocalFederation, task: str, error: BaseException, message: str
+    root_layout: LocalFederation, task: str, error: BaseException, message: str
 ) -> None:
     with patch(f"controller.replica.replica.{task}", side_effect=error), pytest.raises(RuntimeError, match=message):
-        await live(create_root_files)
+        await live(root_layout)
