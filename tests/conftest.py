@@ -22,13 +22,13 @@ import hypothesis
 import pytest
 
 from souverix.trust.keys import Ed25519Verifier
-from tests.certificates import CertificateTree
-from tests.clock import Clock, virtual_clock
-from tests.confinement import confined
-from tests.leftovers import OwnedConnection, delete_large_files
-from tests.processes import ProcessStarter
-from tests.registry import Cosign, Registry, SignedImage, sign_images
-from tests.softhsm import SoftHsm, softhsm_in
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock, virtual_clock
+from tests.support.confinement import confined
+from tests.support.leftovers import OwnedConnection, delete_large_files
+from tests.support.processes.registry import Cosign, Registry, SignedImage, sign_images
+from tests.support.processes.softhsm import SoftHsm, create_softhsm
+from tests.support.processes.starter import ProcessStarter
 from tools.lab import processes, swtpm
 
 IN_CI = os.environ.get("CI") == "true"
@@ -83,7 +83,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Has the collector look at what tests leave, and at nothing else, and rarely."""
+    """Makes garbage collection rare, and limits it to the objects that tests create."""
     gc.freeze()
     gc.set_threshold(20_000)
     gc.enable()
@@ -130,7 +130,7 @@ def _examples_independent_of_imports() -> Iterator[None]:
 @pytest.fixture
 def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
     """An empty PKCS#11 token."""
-    with softhsm_in(tmp_path, monkeypatch) as made:
+    with create_softhsm(tmp_path, monkeypatch) as made:
         made.create()
         yield made
 
@@ -202,7 +202,7 @@ def buf_binary() -> Path:
 
 @pytest.fixture(scope="session")
 def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """A registry of images without logins. Tests share it, so each takes a repository of its own."""
+    """An image registry without authentication. Tests share it, so each must use its own repository."""
     directory = tmp_path_factory.mktemp("registry")
     starter = ProcessStarter(directory)
     try:
@@ -236,7 +236,7 @@ def start_process(tmp_path: Path) -> Iterator[ProcessStarter]:
 
 @pytest.fixture(scope="session")
 def certificate_tree(tmp_path_factory: pytest.TempPathFactory) -> CertificateTree:
-    """Authorities of a small federation, which issue certificates."""
+    """The CAs of a small federation."""
     return CertificateTree(tmp_path_factory.mktemp("certificates"))
 
 

@@ -34,11 +34,11 @@ async def in_use(log: StoredLog) -> int:
 
 
 async def until_in_use(log: StoredLog, fits: Callable[[int], bool]) -> int:
-    """Waits until that much is in use: a store may tell a size of some moments ago."""
+    """Waits for the expected disk usage, because a store may report a stale size."""
     deadline_s = time.monotonic() + PATIENCE_S
     while not fits(found := await in_use(log)):
         assert time.monotonic() < deadline_s, f"{found} bytes are in use"
-        # etcd counts what was deleted as free once more has been written.
+        # etcd counts deleted data as free only after another write.
         await log.publish_archived_offset("r1", 0)
         await asyncio.sleep(POLL_S)
     return found
@@ -64,9 +64,9 @@ class TrimmingContract:
         assert await log.hash_before(4) == start.hash
         assert await log.read(10, MAX_COMMIT_BYTES) == []
         for offset in (0, 3):
-            with pytest.raises(Trimmed) as refused:
+            with pytest.raises(Trimmed) as exc_info:
                 await log.read(offset, MAX_COMMIT_BYTES)
-            assert refused.value.start_offset == 4
+            assert exc_info.value.start_offset == 4
             with pytest.raises(Trimmed):
                 await log.hash_before(offset)
             with pytest.raises(Trimmed):

@@ -22,8 +22,8 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.updater import CallResult
 from souverix.v1 import policy_pb2
-from tests.components import APP
 from tests.fleet.fleet import Controller, Settings
+from tests.support.builders.components import APP
 
 INSPECT_INTERVAL_S = 5
 
@@ -108,4 +108,4 @@ async def _run_updater_service(settings_file: Path, state_dir: Path, stop: async
         added = applications.Applications(service_settings, state_dir, state_dir, pins_file_path(settings_file))
         while not stop.is_set():
             added.refresh(components)
-            await wait_for_any(stop, timeout_s=min(each.step() for each in components.values()))
+            await wait_for_any(stop, timeout_s=min(component.step() for component in components.values()))

@@ -26,21 +26,21 @@ from souverix.node.updates.updater import CallResult
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import PREFIX
 from souverix.v1 import controller_pb2, policy_pb2
-from tests.archives import tar_of
 from tests.fleet.applications import Application
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
     create_nodes,
     create_policy,
-    policies,
-    rejected,
+    policy_versions,
+    raises_rpc_error,
     restore_snapshot,
     take_snapshot,
     update_policy,
 )
 from tests.fleet.sites import Daemon, Sites
-from tests.signers import Signer
-from tests.small_disk import MIB
+from tests.support.builders.archives import tar_of
+from tests.support.builders.signers import Signer
+from tests.support.small_disk import MIB
 
 STRATEGY = {"maxUnavailable": 10, "soakTime": "10s"}
 
@@ -286,7 +286,7 @@ def test_text_from_the_bundle_cannot_forge_a_line_on_a_terminal(
     forged, columns = "policy global/forged created", 60
     prefixes = ["\n", "\r", "\x1b[666D", "\x9b666D", "\u2028", "\u202e", "\u754c" * 20]
     prefixes += (" " * count for count in range(columns))
-    spec = {"components": {"app": {"configuration": {each + forged: 1 for each in prefixes}}}}
+    spec = {"components": {"app": {"configuration": {prefix + forged: 1 for prefix in prefixes}}}}
     fleet.root.api.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="sip", spec=spec))
     [bundle] = fleet.root.export_bundle(island)
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
@@ -313,13 +313,13 @@ def test_a_conflict_says_which_edit_wins(fleet: Fleet, island: Controller) -> No
     update_policy(root, "island/sip", "remote")
     bundle = root.export_bundle(island)
 
-    [change] = [each for each in review(island, bundle)[0].changes if each.conflicts]
+    [change] = [change for change in review(island, bundle)[0].changes if change.conflicts]
     island.ctl("bundle import", *bundle)
 
     [conflict] = change.conflicts
     assert change.name == "domains/island/policies/sip"
     assert conflict.local_author == f"user:{island.admin}"
-    assert conflict.local_wins == (policies(island, "island") == {"sip": "local"})
+    assert conflict.local_wins == (policy_versions(island, "island") == {"sip": "local"})
 
 
 def test_an_edit_that_is_lost_to_a_deletion_is_a_conflict(fleet: Fleet, island: Controller) -> None:
@@ -347,7 +347,7 @@ def test_changes_beyond_the_limits_are_counted_and_hide_no_other_kind(
     preview, _ = review(fleet.root, island.export_bundle(fleet.root))
 
     listed = [change.name for change in preview.changes]
-    unlisted = {each.collection: each.count for each in preview.unlisted}
+    unlisted = {count.collection: count.count for count in preview.unlisted}
     assert sum("/policies/" in name for name in listed) == 2
     assert "domains/island/bindings/ops" in listed
     assert sum(name.startswith("nodes/") for name in listed) == 1
@@ -376,10 +376,10 @@ def test_a_late_check_only_is_rejected(fleet: Fleet, island: Controller) -> None
         controller_pb2.ImportBundleRequest(check_only=True),
     ]
 
-    with rejected(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
+    with raises_rpc_error(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"):
         list(island.api.ImportBundle(iter(chunks)))
 
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
 
 # Volumes.
@@ -406,7 +406,7 @@ def test_a_missing_volume_is_named(fleet: Fleet, island: Controller, options: tu
     error = island.ctl("bundle import", third, *options, code=ExitCode.FAILED).err
 
     assert "such as volume 2 of 3" in error
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
 
 def test_events_after_a_missing_volume_are_not_reported_as_known(fleet: Fleet, island: Controller) -> None:
@@ -438,14 +438,14 @@ def test_an_interactive_import_lists_the_changes_and_asks(
 
     declined = island.ctl("bundle import", *bundle, stdin="n\n", code=ExitCode.INTERRUPTED)
     assert "policy global/sip created" in declined.out
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
 
     island.ctl("bundle import", *bundle, stdin="y\n")
-    assert "sip" in policies(island, "global")
+    assert "sip" in policy_versions(island, "global")
 
     create_policy(fleet.root, "global/web")
     assert "created" not in island.ctl("bundle import -y", *fleet.root.export_bundle(island)).out
-    assert "web" in policies(island, "global")
+    assert "web" in policy_versions(island, "global")
 
 
 # Pausing.
@@ -518,7 +518,7 @@ def test_only_an_administrator_can_pause_rollouts(fleet: Fleet, island: Controll
     denied = island.ctl("bundle import --pause-rollouts", *bundle, user=operator, code=None)
 
     assert "requires the domain-admin role" in denied.err
-    assert not policies(island, "global")
+    assert not policy_versions(island, "global")
     island.ctl("bundle import", *bundle, user=operator)
 
 

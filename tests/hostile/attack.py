@@ -23,11 +23,11 @@ from typing import Any, NamedTuple, Protocol
 from tests.hostile.batches import batches
 from tests.hostile.bundles import bundles
 from tests.hostile.documents import certificates, chains, envelopes, requests, sboms
-from tests.hostile.mutations import mutated
+from tests.hostile.mutations import mutate
 from tests.hostile.newcomers import newcomers
 from tests.hostile.streams import buffered_reports, returning_nodes
 from tests.hostile.tokens import peoples_tokens
-from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.report import build_report, print_progress, rounded
 
 SEED = 20_260_101
 
@@ -37,10 +37,10 @@ ACCEPTED = "ACCEPTED"
 #: Result for input that means the same as the original.
 IDENTICAL = "identical"
 
-#: Valid inputs at the start, to measure the baseline, and to notice a target that refuses everything.
+#: Valid inputs at the start, to measure the baseline, and to notice a target that rejects everything.
 GENUINE = 20
 
-#: Maximum increase of the receiver's memory in MiB, for records of refused input and memory that the allocator keeps.
+#: Maximum increase of the receiver's memory in MiB, for records of rejected input and memory that the allocator keeps.
 MAX_GROWTH_MIB = 64
 
 
@@ -58,7 +58,7 @@ class Target(Protocol):
         """Returns whether the data means the same as the original, without using the target's own code."""
 
     def take(self, data: bytes) -> str:
-        """Sends the data. Returns the reason for its refusal, or `ACCEPTED`. Any exception counts as a crash."""
+        """Sends the data. Returns the rejection reason, or `ACCEPTED`. Any exception counts as a crash."""
 
     def is_genuine(self, original: bytes) -> bool:
         """Returns whether valid input is accepted. It has no effect."""
@@ -92,12 +92,12 @@ KINDS: Mapping[str, Kind] = {
 }
 
 
-class Harmed(AssertionError):
-    """A case did harm. The message says which, and where its bytes are stored."""
+class AttackSucceeded(AssertionError):
+    """A hostile input harmed its target. The message names the case and the file that holds its bytes."""
 
 
 @dataclass(slots=True)
-class Attacked:
+class AttackReport:
     """The results of one kind."""
 
     outcomes: Counter[str] = field(default_factory=Counter)
@@ -113,33 +113,33 @@ class Attacked:
 
 
 def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
-    """Runs all kinds, or a `share` of their cases. Raises `Harmed`."""
-    say(f"hostile: seed {seed}")
-    found: dict[str, Attacked] = {}
+    """Runs all kinds, or a `share` of their cases. Raises `AttackSucceeded`."""
+    print_progress(f"hostile: seed {seed}")
+    found: dict[str, AttackReport] = {}
     for name, kind in KINDS.items():
         count = max(1, round(kind.cases * share))
         with tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path, kind.target(Path(path)) as target:
             found[name] = attack(name, target, seed, count)
-        say(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
-    took_s = sum(each.took_s for each in found.values())
-    genuine_s = sum(each.genuine_s * each.cases for each in found.values())
-    cases = sum(each.cases for each in found.values())
-    return report(
+        print_progress(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
+    took_s = sum(result.took_s for result in found.values())
+    genuine_s = sum(result.genuine_s * result.cases for result in found.values())
+    cases = sum(result.cases for result in found.values())
+    return build_report(
         "hostile",
         "cases/s",
         [cases / took_s],
         {"genuine": [cases / genuine_s]},
         seed=seed,
         cases=cases,
-        outcomes={name: dict(sorted(each.outcomes.items())) for name, each in found.items()},
-        memory_mib={name: [each.before_mib, each.after_mib] for name, each in found.items()},
-        seconds={name: rounded(each.took_s) for name, each in found.items()},
+        outcomes={name: dict(sorted(result.outcomes.items())) for name, result in found.items()},
+        memory_mib={name: [result.before_mib, result.after_mib] for name, result in found.items()},
+        seconds={name: rounded(result.took_s) for name, result in found.items()},
     )
 
 
-def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
-    """Sends `count` cases to a target, the hand-made ones first. Raises `Harmed`."""
-    attacked = Attacked(genuine_s=_judged_genuine(name, target))
+def attack(name: str, target: Target, seed: int, count: int) -> AttackReport:
+    """Sends `count` cases to a target, the hand-made ones first. Raises `AttackSucceeded`."""
+    attacked = AttackReport(genuine_s=_judged_genuine(name, target))
     before, attacked.before_mib = target.state(), target.resident_mib()
     for number, data in enumerate(_cases(f"{seed}/{name}", target, count)):
         if any(target.is_same(data, original) for original in target.originals):
@@ -156,37 +156,37 @@ def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
         attacked.outcomes[outcome] += 1
     attacked.after_mib = target.resident_mib()
     if attacked.after_mib - attacked.before_mib > MAX_GROWTH_MIB:
-        raise Harmed(f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB")
+        raise AttackSucceeded(
+            f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB"
+        )
     return attacked
 
 
 def _judged_genuine(name: str, target: Target) -> float:
-    """Returns the seconds that a valid input takes. Raises `Harmed` if one is refused, because then refusals prove
-    nothing.
-    """
+    """Returns the seconds that a valid input takes. Raises `AttackSucceeded` if the target rejects valid input."""
     began_s = time.perf_counter()
     for number in range(GENUINE):
         if not target.is_genuine(target.originals[number % len(target.originals)]):
-            raise Harmed(f"{name}: a genuine one is refused")
+            raise AttackSucceeded(f"{name}: a genuine one is refused")
     return (time.perf_counter() - began_s) / GENUINE
 
 
 def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
     crafted = list(target.crafted())
     yield from crafted
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(count - len(crafted)):
-        yield mutated(chance, chance.choice(target.originals), target.originals)
+        yield mutate(rng, rng.choice(target.originals), target.originals)
 
 
 @contextmanager
 def _blamed(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
-    """Stores the bytes of a case that did harm, and raises `Harmed`."""
+    """Saves the input of a successful attack, and raises `AttackSucceeded`."""
     try:
         yield
     except Exception as error:  # any exception is what is looked for
         with tempfile.NamedTemporaryFile(prefix=f"hostile-{name}-", delete=False) as kept:
             kept.write(data)
-        raise Harmed(
+        raise AttackSucceeded(
             f"{name}, seed {seed}, case {number} ({type(error).__name__}: {error}); its bytes are in {kept.name}"
         ) from error

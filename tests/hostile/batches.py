@@ -32,9 +32,9 @@ from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import stream_pb2
-from tests.hostile.mutations import mutated
-from tests.hostile.zone import exported, key_of
-from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
+from tests.hostile.mutations import mutate
+from tests.hostile.zone import export_zone_bundle, read_signing_key
+from tools.benchmarks.partitioned_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
@@ -50,7 +50,7 @@ READ_BYTES = 1024 * 1024
 def batches(directory: Path) -> Iterator[Batches]:
     """Reads the log of a region, and the zone's batches that follow."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
-        genuine = exported(federation)
+        genuine = export_zone_bundle(federation)
         with region_from_before(federation):
             commits = asyncio.run(_log_of(federation))
         yield Batches(federation, commits, genuine)
@@ -63,8 +63,8 @@ class Batches:
         region, zone = federation.plan(REGION), federation.plan(ZONE)
         self._identity = Identity(region.controller, REGION, "1")
         self._peer = zone.controller
-        self._signer = key_of(federation, REGION)
-        self._zone_key = key_of(federation, ZONE)
+        self._signer = read_signing_key(federation, REGION)
+        self._zone_key = read_signing_key(federation, ZONE)
         self._root_key = _root_of(federation)
         self._commits = commits
         self._state = self._replayed()
@@ -88,10 +88,10 @@ class Batches:
             own.stream.controller = self._identity.controller
             yield _signed_again(own, self._zone_key, self._signer.key_id)
             yield _signed_again(own, self._zone_key, self._zone_key.key_id)
-        chance = random.Random(len(self.originals))
+        rng = random.Random(len(self.originals))
         for number in range(FIELDS_SPOILED):
             batch = event_pb2.EventBatch.FromString(self.originals[number % len(self.originals)])
-            _spoil_field(chance, batch)
+            _spoil_field(rng, batch)
             yield batch.SerializeToString()
         yield b""
 
@@ -148,9 +148,9 @@ class Batches:
         own = self._identity.controller
         return (
             {
-                stream: held.applied
-                for stream, held in state.streams.items()
-                if held.applied and stream.origin.controller != own
+                stream: stream_state.applied
+                for stream, stream_state in state.streams.items()
+                if stream_state.applied and stream.origin.controller != own
             },
             {name: record.SerializeToString() for name, record in state.authority.records.items()},
             sorted(grant.SerializeToString() for grant in state.keys.grants()),
@@ -215,25 +215,25 @@ def _said(batch: event_pb2.EventBatch) -> object:
     )
 
 
-def _spoil_field(chance: random.Random, batch: event_pb2.EventBatch) -> None:
+def _spoil_field(rng: random.Random, batch: event_pb2.EventBatch) -> None:
     events = list(batch.events)
-    match chance.randrange(5):
+    match rng.randrange(5):
         case 0:
-            at = chance.randrange(len(events))
-            batch.events[at] = mutated(chance, events[at], events)
+            at = rng.randrange(len(events))
+            batch.events[at] = mutate(rng, events[at], events)
         case 1:
-            batch.signature.value = mutated(chance, batch.signature.value, events)
+            batch.signature.value = mutate(rng, batch.signature.value, events)
         case 2:
-            batch.signature.chain_hash = mutated(chance, batch.signature.chain_hash, events)
+            batch.signature.chain_hash = mutate(rng, batch.signature.chain_hash, events)
         case 3:
-            batch.signature.key_id = _spoiled_text(chance, batch.signature.key_id)
+            batch.signature.key_id = _spoiled_text(rng, batch.signature.key_id)
         case _:
-            batch.stream.controller = _spoiled_text(chance, batch.stream.controller)
+            batch.stream.controller = _spoiled_text(rng, batch.stream.controller)
 
 
-def _spoiled_text(chance: random.Random, text: str) -> str:
+def _spoiled_text(rng: random.Random, text: str) -> str:
     data = text.encode()
-    return mutated(chance, data, [data]).decode(errors="replace")
+    return mutate(rng, data, [data]).decode(errors="replace")
 
 
 def _renamed(batch: event_pb2.EventBatch) -> None:

@@ -22,8 +22,8 @@ from federation.rules.root_key_rotation import sign_rotation
 from souverix.formats.bundle.layout import HEADER_BYTES, encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import controller_pb2, node_pb2
-from tests.hostile.zone import TIMEOUT_S, exported, key_of
-from tools.benchmarks.cut_off_zone import REGION, ZONE, plans, region_from_before
+from tests.hostile.zone import TIMEOUT_S, export_zone_bundle, read_signing_key
+from tools.benchmarks.partitioned_zone import REGION, ZONE, plans, region_from_before
 from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
@@ -31,7 +31,7 @@ from tools.lab.stubs import Stub
 
 PIECE_BYTES = 1024 * 1024
 
-#: Statuses that mean a failure of the server, not a refusal.
+#: Statuses that mean a failure of the server, not a rejection.
 FAILED = frozenset({grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE})
 
 #: Decompressed size of a bundle that is a few kilobytes long.
@@ -42,7 +42,7 @@ BOMB_BYTES = 256 * 1024 * 1024
 def bundles(directory: Path) -> Iterator[Bundles]:
     """Runs a region, and makes a bundle of its zone."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
-        genuine = exported(federation)
+        genuine = export_zone_bundle(federation)
         with region_from_before(federation), grpc.insecure_channel(federation.address(REGION)) as channel:
             yield Bundles(federation, channel, genuine)
 
@@ -53,14 +53,14 @@ class Bundles:
     def __init__(self, federation: LocalFederation, channel: grpc.Channel, genuine: bytes) -> None:
         self.originals = [genuine]
         self._region = federation.plan(REGION).controller
-        self._signer = key_of(federation, ZONE)
+        self._signer = read_signing_key(federation, ZONE)
         self._pid = federation.processes[f"{REGION}/r1"].pid
         self._bundles = Stub(channel)
         self._streams = Stub(channel)
         self._nodes = Stub(channel)
 
     def crafted(self) -> Iterator[bytes]:
-        """Returns files with a valid signature, of the exporter or somebody else, and invalid content."""
+        """Returns bundles with invalid content, validly signed by the exporter or by another key."""
         genuine = self.originals[0]
         manifest, segments = _manifest_of(genuine), _segments_of(genuine)
         stranger = Ed25519Signer.generate()
@@ -133,7 +133,7 @@ class Bundles:
 
 
 def _reason_of(error: grpc.RpcError) -> str:
-    """Returns the reason for which a call was refused. Raises the error if the server failed."""
+    """Returns a call's rejection reason. Raises the error if the server failed."""
     if error.code() in FAILED:
         raise error
     status = rpc_status.from_call(cast(grpc.Call, error))
@@ -167,9 +167,9 @@ def _parts(data: bytes) -> object:
 
 
 def _signed(manifest: bundle_pb2.Manifest, segments: bytes, signer: Ed25519Signer, key_id: str = "") -> bytes:
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=key_id or signer.key_id, signature=signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=key_id or signer.key_id, signature=signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + segments
 

@@ -30,7 +30,7 @@ from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import artifact_pb2, observation_pb2, supply_chain_pb2
-from tests.hostile.here import InProcess, made
+from tests.hostile.in_process import InProcess, target_factory
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)
@@ -82,7 +82,7 @@ class _Evidence(InProcess):
             component="souverix-rempart",
             version="1.4.7",
             digest=f"sha256:{PAYLOAD_DIGEST}",
-            envelopes=[artifact_pb2.SignedEnvelope(document=each) for each in envelopes],
+            envelopes=[artifact_pb2.SignedEnvelope(document=envelope) for envelope in envelopes],
             sbom=observation_pb2.BlobRef(digest=digest, size_bytes=len(self._sbom)),
         )
         return verify_artifact(spec, self._trust, {digest: sbom}, NOW_MS)
@@ -139,7 +139,7 @@ def _meaning(envelope: bytes) -> object:
         return (
             found["payloadType"],
             _unpadded(found["payload"]),
-            {_unpadded(each["sig"]) for each in found["signatures"]},
+            {_unpadded(signature["sig"]) for signature in found["signatures"]},
         )
     except (ValueError, KeyError, TypeError, RecursionError, binascii.Error):
         return envelope
@@ -172,7 +172,7 @@ class _Sboms(_Evidence):
         return data == original
 
     def take(self, data: bytes) -> str:
-        """A valid document is refused because of its digest, an invalid one for its own reason."""
+        """A valid document is rejected because of its digest, an invalid one for its own reason."""
         outcome = self._outcome(self._judged(self._envelopes, data))
         try:
             read_sbom(data)
@@ -202,7 +202,7 @@ def _nested(levels: int) -> dict[str, Any]:
 
 
 class _Issued(InProcess):
-    """The authorities of a fleet, and the certificate of a zone's controller."""
+    """A fleet's CAs and a zone controller's certificate."""
 
     def __init__(self) -> None:
         self._root = _founded()
@@ -298,7 +298,7 @@ def _ders(pem: bytes) -> object:
     """Returns the certificates in DER, without the text around them."""
     blocks = pem.split(b"-----BEGIN CERTIFICATE-----")[1:]
     try:
-        ders = [base64.b64decode(each.partition(b"-----END CERTIFICATE-----")[0]) for each in blocks]
+        ders = [base64.b64decode(block.partition(b"-----END CERTIFICATE-----")[0]) for block in blocks]
     except binascii.Error:
         return pem
     return ders or pem
@@ -336,4 +336,6 @@ class _Requests(InProcess):
         return verify_csr(original) == self._key.public_key()
 
 
-envelopes, sboms, certificates, chains, requests = map(made, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests))
+envelopes, sboms, certificates, chains, requests = map(
+    target_factory, (_Envelopes, _Sboms, _Certificates, _Chains, _Requests)
+)

@@ -41,8 +41,8 @@ from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import enrollment_pb2
-from tests.hostile.here import InProcess
-from tests.hostile.mutations import mutated
+from tests.hostile.in_process import InProcess
+from tests.hostile.mutations import mutate
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 
@@ -150,26 +150,26 @@ class _Newcomers(InProcess):
         yield b""
 
     def _spoiled_fields(self) -> Iterator[bytes]:
-        chance = random.Random(FIELDS_SPOILED)
+        rng = random.Random(FIELDS_SPOILED)
         for _ in range(FIELDS_SPOILED):
-            asked = Request.FromString(chance.choice(self.originals))
-            match chance.randrange(3):
+            asked = Request.FromString(rng.choice(self.originals))
+            match rng.randrange(3):
                 case 0:
-                    token = mutated(chance, asked.token.encode(), [b"global.open."])
+                    token = mutate(rng, asked.token.encode(), [b"global.open."])
                     asked.token = token.decode("latin-1")
                 case 1:
-                    node = mutated(chance, asked.node.encode(), [b"edge-7edge-8"])
+                    node = mutate(rng, asked.node.encode(), [b"edge-7edge-8"])
                     asked.node = node.decode("latin-1")
                 case _:
-                    asked.request = mutated(chance, asked.request, [self._request])
+                    asked.request = mutate(rng, asked.request, [self._request])
             yield asked.SerializeToString()
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         try:
-            said, meant = Request.FromString(data), Request.FromString(original)
+            received, meant = Request.FromString(data), Request.FromString(original)
         except DecodeError:
             return False
-        return (said.token, said.node, said.request) == (meant.token, meant.node, meant.request)
+        return (received.token, received.node, received.request) == (meant.token, meant.node, meant.request)
 
     def take(self, data: bytes) -> str:
         return self._answer(data)

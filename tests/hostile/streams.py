@@ -16,9 +16,9 @@ from controller.nodelink.session_states import NodeSession, SessionState, Sessio
 from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from tests.hostile import links
-from tests.hostile.here import InProcess, made
+from tests.hostile.in_process import InProcess, target_factory
 
-#: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by somebody who knows
+#: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by an attacker who knows
 #: the protocol but has no key. Damaged bytes mostly make the whole stream invalid.
 CRAFTED = 1_600
 
@@ -149,21 +149,21 @@ def _meaning(data: bytes) -> object:
         requests = [nodelink_pb2.ConnectRequest.FromString(frame) for frame in frames]
     except DecodeError:
         return data
-    said: list[object] = []
+    contents: list[object] = []
     for request in requests:
         match request.WhichOneof("kind"):
             case "hello":
                 hello = request.hello
-                said.append((hello.node, hello.source, hello.agent_instance_id, hello.public_key))
+                contents.append((hello.node, hello.source, hello.agent_instance_id, hello.public_key))
             case "proof":
-                said.append(request.proof.signature)
+                contents.append(request.proof.signature)
             case "replay_chunk":
-                said.append(links.content(request.replay_chunk))
+                contents.append(links.content(request.replay_chunk))
             case "heartbeat" | "goodbye" | None:
                 pass
             case _:
                 return data
-    return said
+    return contents
 
 
 def _joined(frames: Sequence[bytes]) -> bytes:
@@ -200,7 +200,7 @@ class _BufferedReports(InProcess):
 
     def is_same(self, data: bytes, original: bytes) -> bool:
         try:
-            return links.says_the_same(links.Case(0, "buffered_reports", "", data, original))
+            return links.is_equivalent(links.Case(0, "buffered_reports", "", data, original))
         except DecodeError:
             return False
 
@@ -211,4 +211,4 @@ class _BufferedReports(InProcess):
         return self.take(original) == "ACCEPTED"
 
 
-returning_nodes, buffered_reports = map(made, (_ReturningNodes, _BufferedReports))
+returning_nodes, buffered_reports = map(target_factory, (_ReturningNodes, _BufferedReports))

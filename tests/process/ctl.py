@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import OPERATOR
 from tools.lab.waiting import DEADLINE_S
 
 
 @dataclass
-class Printed:
+class CtlOutput:
     """The result of one run."""
 
     code: int
@@ -48,21 +48,21 @@ class Ctl:
             defaults["SOUVERIX_TLS"] = context.tls
         return cls(context.server, **defaults | environment)
 
-    def __call__(self, *arguments: str | Path, code: int = 0) -> Printed:
-        """Runs the program. It must end with this exit code."""
+    def __call__(self, *arguments: str | Path, code: int = 0) -> CtlOutput:
+        """Runs the program, and asserts its exit code."""
         printed = self.run(*arguments)
         assert printed.code == code, printed
         return printed
 
-    def run(self, *arguments: str | Path) -> Printed:
-        """One run, however it ends."""
+    def run(self, *arguments: str | Path) -> CtlOutput:
+        """Runs the program without checking its exit code."""
         finished = forked_programs.run(self._command(*arguments), self._environment())
-        printed = Printed(finished.returncode, finished.stdout, finished.stderr)
+        printed = CtlOutput(finished.returncode, finished.stdout, finished.stderr)
         assert "Traceback" not in printed.err, printed
         return printed
 
     def start(self, *arguments: str | Path) -> subprocess.Popen[str]:
-        """Starts the program without waiting for its end, for example for a watch."""
+        """Starts the program in the background, for example for a watch."""
         return subprocess.Popen(
             self._command(*arguments),
             env=self._environment(),
@@ -85,8 +85,8 @@ class Ctl:
         }
 
 
-def run_controller(*arguments: str | Path, code: int = 0) -> Printed:
-    """Runs a `souverix-controller` command, which must end with this exit code."""
-    ran = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
-    assert ran.returncode == code, ran
-    return Printed(ran.returncode, ran.stdout, ran.stderr)
+def run_controller(*arguments: str | Path, code: int = 0) -> CtlOutput:
+    """Runs a `souverix-controller` command, and asserts its exit code."""
+    result = forked_programs.run([sys.executable, "-m", "controller.main", *arguments])
+    assert result.returncode == code, result
+    return CtlOutput(result.returncode, result.stdout, result.stderr)

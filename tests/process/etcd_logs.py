@@ -15,14 +15,14 @@ from controller.eventlog.port import CommitAt, Log
 
 NONCE = bytes(range(16))
 PREFIX = "/souverix/zone-a1"
-#: A lease is renewed after a third of its time. With this one, a test that stands still for 3 s keeps it.
+#: A lease is renewed after a third of its TTL, so this one survives a 3 s stall of the test.
 TTL_S = 6.0
 PATIENCE_S = 60.0
 POLL_S = 0.005
 
 
 @asynccontextmanager
-async def opened(*endpoints: str, password: EtcdPassword | None = None) -> AsyncIterator[EtcdLog]:
+async def open_etcd_log(*endpoints: str, password: EtcdPassword | None = None) -> AsyncIterator[EtcdLog]:
     """Opens the log below PREFIX at these endpoints."""
     log = EtcdLog(EtcdAccess(endpoints=endpoints, password=password), PREFIX)
     try:
@@ -40,8 +40,8 @@ async def read_all(log: Log) -> list[CommitAt]:
     return commits
 
 
-async def use_up_quota(endpoint: str) -> int:
-    """Writes one key of another's until etcd takes no more. Returns the revision of the last write."""
+async def exhaust_quota(endpoint: str) -> int:
+    """Overwrites an unrelated key until etcd's quota is exhausted. Returns the revision of the last write."""
     async with Etcd(EtcdAccess(endpoints=[endpoint])) as raw:
         revision = 0
         while True:

@@ -17,23 +17,23 @@ _ZSTD_FRAME = bytes.fromhex("28b52ffd")
 _GZIP_MEMBER = bytes.fromhex("1f8b08")
 
 
-def files_with(directory: Path, text: str) -> set[str]:
-    """The files below a directory that contain a text or something from which it can be guessed."""
+def files_leaking(directory: Path, text: str) -> set[str]:
+    """Returns the files in a directory tree that contain a secret, in any form that `leaks` detects."""
     found = set()
     # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
     paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
     for file in filter(Path.is_file, paths):
         # Some are short-lived, like the mark of an updater that runs.
         with contextlib.suppress(FileNotFoundError):
-            if not file.is_symlink() and shows(file.read_bytes(), text):
+            if not file.is_symlink() and leaks(file.read_bytes(), text):
                 found.add(str(file.relative_to(directory)))
     return found
 
 
-def shows(data: bytes, text: str) -> bool:
-    """Whether data contains a text, or its base64 or SHA-256, also in compressed parts."""
+def leaks(data: bytes, text: str) -> bool:
+    """Returns whether data contains a secret, its base64 encoding or its SHA-256, including in compressed parts."""
     wanted = [text.encode(), text.encode().hex().encode()]
-    # In base64, a text has one of three forms, depending on what is before it.
+    # A string has three possible base64 encodings, depending on its offset.
     for before in range(3):
         form = base64.b64encode(bytes(before) + text.encode())
         wanted.append(form[4 if before else 0 : -4])

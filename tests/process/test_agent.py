@@ -34,7 +34,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.channels import open_blocking_channel
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
@@ -45,7 +45,7 @@ from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 TOP = "region-a"
 #: Its controller has two replicas.
 ZONE = "edge-zone-a1"
-#: Its controller takes only nodes that it knows.
+#: This zone's controller accepts only registered nodes.
 STRICT_ZONE = "edge-zone-a2"
 NODE = "host-1"
 
@@ -55,11 +55,11 @@ State = command_pb2.DeliveryState
 
 @dataclass
 class Fleet:
-    """The controllers of this module; the agent of `NODE` dials the zone through a link that is cut at will."""
+    """This module's controllers. The agent of `NODE` reaches the zone over a link that tests can partition."""
 
     federation: LocalFederation
     link: LinkProxy
-    top: Clients
+    root: Clients
 
     def start_agent(self, node: str = NODE) -> None:
         """Starts the agent, with the state directory it had."""
@@ -71,26 +71,26 @@ class Fleet:
 
     @property
     def event_socket(self) -> Path:
-        """Where programs tell events to the agent of `NODE`."""
+        """The socket on which the agent of `NODE` receives local events."""
         return self.federation.directory / "events.sock"
 
     def observe(self, event_type: str, program: str) -> subprocess.CompletedProcess[str]:
-        """Tells an event as a script does."""
+        """Submits a local event, as a script would."""
         command = [sys.executable, "-m", "souverix.node.main", "observe", event_type]
         options = ["--program", program, "--socket", str(self.event_socket)]
         return forked_programs.run([*command, *options])
 
     def events(self) -> list[observation_pb2.LocalEvent]:
-        """What the node told, as the top knows it, oldest first."""
+        """Returns the node's local events at the root, oldest first."""
         request = node_pb2.ListEventsRequest(node=NODE, aspects=["local_event"], page_size=1000)
-        found = self.top.stub.ListEvents(request, timeout=DEADLINE_S).events
+        found = self.root.stub.ListEvents(request, timeout=DEADLINE_S).events
         return [ParseDict(MessageToDict(e.record.document), observation_pb2.LocalEvent()) for e in reversed(found)]
 
     def signal_agent(self, number: signal.Signals, node: str = NODE) -> None:
         self.federation.processes[f"agent/{node}"].process.send_signal(number)
 
     def status(self, node: str = NODE) -> dict[str, Any]:
-        """What the agent knows, as `souverix-node status` prints it."""
+        """Returns the output of `souverix-node status`."""
         directory = self.federation.directory / f"agent-{node}"
         command = [sys.executable, "-m", "souverix.node.main", "status", "--json"]
         printed = forked_programs.run([*command, "--state-dir", directory])
@@ -99,10 +99,10 @@ class Fleet:
         return dict(found[0] if isinstance(found, list) else found)
 
     def node(self, node: str = NODE) -> node_pb2.Node | None:
-        """The twin at the top."""
+        """Returns the node's twin at the root."""
         request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
         try:
-            found: node_pb2.Node = self.top.stub.GetNode(request, timeout=DEADLINE_S).node
+            found: node_pb2.Node = self.root.stub.GetNode(request, timeout=DEADLINE_S).node
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 return None
@@ -110,16 +110,16 @@ class Fleet:
         return found
 
     def issue(self, node: str = NODE, ttl_s: float = 60, **fields: Any) -> str:
-        """Issues a command at the top; its name. A ping unless `fields` say otherwise."""
+        """Issues a command at the root, by default a ping, and returns its name."""
         fields.setdefault("action", command_pb2.Action(ping=command_pb2.Ping(payload="hello")))
         request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=[node]), **fields)
         request.ttl.FromMilliseconds(int(ttl_s * 1000))
-        issued = self.top.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
+        issued = self.root.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
         return str(issued.command.name)
 
     def delivery(self, command: str) -> command_pb2.Delivery:
-        """How far a command got, as the top knows it."""
-        return self.top.deliveries(command)[0]
+        """Returns a command's delivery, as seen at the root."""
+        return self.root.deliveries(command)[0]
 
     def wait_for(self, command: str, state: command_pb2.DeliveryState) -> command_pb2.Delivery:
         """Waits until a command is in a state."""
@@ -132,7 +132,7 @@ class Fleet:
         return eventually(check)
 
     def reports(self) -> dict[int, list[int]]:
-        """Lane -> numbers of the node's reports in the order in which they stand in the log of the top."""
+        """Returns the node's report numbers by lane, in the order of the root's log."""
         path = self.federation.data_dir(TOP) / "log.sqlite"
         with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
             rows = database.execute("SELECT log_offset, stored FROM commits ORDER BY log_offset")
@@ -154,7 +154,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
         DomainPlan(STRICT_ZONE, TOP, log="sqlite"),
     ]
     federation = LocalFederation(tmp_path_factory.mktemp("federation"), plans)
-    with federation, federation.clients(TOP) as top:
+    with federation, federation.clients(TOP) as root:
         federation.configure(STRICT_ZONE, 'agents.enrollment = "known"')
         # The last test waits for this lease to expire.
         federation.configure(ZONE, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
@@ -165,7 +165,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory, etcd_binary: Path) -> Iterat
             federation.wait_for_leader(domain)
             federation.wait_for_authority(domain)
         with LinkProxy(federation.address(ZONE, 1)) as link:
-            running = Fleet(federation, link, top)
+            running = Fleet(federation, link, root)
             running.start_agent()
             wait_until(lambda: _has_inventory(running, NODE), "the host's inventory at the top")
             yield running
@@ -223,7 +223,7 @@ def test_offline_reports_arrive_once_and_in_order(fleet: Fleet) -> None:
     wait_until(lambda: _count(fleet) >= cut_at + waiting, "the backlog at the top")
 
     def has_all_once() -> bool:
-        """One lane may reach the top before another, so there can be gaps for a moment."""
+        """One lane may reach the root before another, so there can be temporary gaps."""
         everything = sorted(number for numbers in fleet.reports().values() for number in numbers)
         return everything == list(range(1, len(everything) + 1))
 
@@ -237,9 +237,9 @@ def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> 
     assert fleet.observe("first", "backup").returncode == 0
     for number in range(60):
         send_event(str(fleet.event_socket), program="noisy", type=f"flood-{number}")
-    refused = fleet.observe("too-much", "noisy")
-    assert refused.returncode == 1
-    assert "too many events from noisy" in refused.stderr
+    rejection = fleet.observe("too-much", "noisy")
+    assert rejection.returncode == 1
+    assert "too many events from noisy" in rejection.stderr
     assert fleet.observe("second", "backup").returncode == 0
     wait_until(lambda: _reports_refused(fleet), "the agent told of the refused event")
     fleet.federation.processes[f"agent/{NODE}"].kill()
@@ -247,11 +247,11 @@ def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> 
     wait_until(lambda: fleet.observe("third", "backup").returncode == 0, "the agent is back")
     fleet.link.heal()
     wait_until(lambda: any(e.type == "third" for e in fleet.events()), "the events at the top")
-    told = fleet.events()
-    assert [e.type for e in told if e.program == "backup"] == ["first", "second", "third"]
-    assert [e.type for e in told if e.program == "noisy"] == [f"flood-{n}" for n in range(60)]
-    assert [dict(e.values) for e in told if e.type == "events_refused"] == [{"noisy": "1"}]
-    times = [e.event_time.ToNanoseconds() for e in told]
+    local_events = fleet.events()
+    assert [e.type for e in local_events if e.program == "backup"] == ["first", "second", "third"]
+    assert [e.type for e in local_events if e.program == "noisy"] == [f"flood-{n}" for n in range(60)]
+    assert [dict(e.values) for e in local_events if e.type == "events_refused"] == [{"noisy": "1"}]
+    times = [e.event_time.ToNanoseconds() for e in local_events]
     assert times == sorted(times)
 
 
@@ -326,9 +326,9 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
     def download() -> bytes:
         request = node_pb2.DownloadBlobRequest(digest=str(answer["digest"]))
         try:
-            parts = fleet.top.stub.DownloadBlob(request, timeout=DEADLINE_S)
+            parts = fleet.root.stub.DownloadBlob(request, timeout=DEADLINE_S)
             return b"".join(part.data for part in parts)
-        except grpc.RpcError:  # It is on its way.
+        except grpc.RpcError:  # Not replicated yet.
             return b""
 
     wait_until(lambda: download() != b"", "the logs at the top")
@@ -351,7 +351,7 @@ def test_duplicate_agent_is_rejected(fleet: Fleet) -> None:
 
 
 def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.LinkGoodbye:
-    """Greets as an agent; the goodbye that follows at once."""
+    """Sends an agent handshake, and returns the immediate goodbye."""
     hello = nodelink_pb2.AgentHello(
         node=node,
         agent_version="0",
@@ -371,12 +371,12 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
 
 def test_commands_to_an_offline_node_expire_or_are_cancelled_before_delivery(fleet: Fleet) -> None:
     create = node_pb2.CreateNodeRequest(domain=ZONE, node_id="absent-1")
-    fleet.top.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     wait_until(lambda: fleet.node("absent-1"), "the node at the top")
     expiring = fleet.issue("absent-1", ttl_s=0.3)
     cancelled = fleet.issue("absent-1")
     cancel = command_pb2.CancelCommandRequest(name=cancelled)
-    fleet.top.stub.CancelCommand(cancel, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CancelCommand(cancel, timeout=DEADLINE_S, metadata=PRINCIPAL)
     delivery = fleet.wait_for(expiring, State.DELIVERY_STATE_EXPIRED)
     assert (delivery.reason, delivery.attempts) == ("NOT_SENT", 0)
     delivery = fleet.wait_for(cancelled, State.DELIVERY_STATE_CANCELLED)
@@ -389,7 +389,7 @@ def test_closed_enrollment_accepts_only_known_nodes(fleet: Fleet) -> None:
     assert "enrollment is not open" in goodbye.message
     fleet.federation.start_agent(STRICT_ZONE, "host-2")
     create = node_pb2.CreateNodeRequest(domain=STRICT_ZONE, node_id="host-2")
-    fleet.top.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
+    fleet.root.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     wait_until(lambda: _has_inventory(fleet, "host-2"), "the known host's inventory at the top")
     fleet.federation.processes["agent/host-2"].stop()
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.forked_programs import CONSTANTS
-from tests.process.updated_nodes import TOP, Node, Site, new_site
-from tests.tar_releases import application
+from tests.process.updated_nodes import TOP, AgentSite, Node, new_site
+from tests.support.builders.tar_releases import application
+from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import eventually, wait_until
 
@@ -19,7 +19,7 @@ ADD = ("--updater", "web=files", "--version", "web=1")
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgentSite]:
     """The owner of the node `open` allows applications, that of `shut` does not."""
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     allowed = f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/open'\nhealthy_s = 0.1"
@@ -39,7 +39,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Site) -> None:
+def test_component_is_added_and_removed_by_policy_override_and_rollout(site: AgentSite) -> None:
     directory = site.nodes[0].directory
     program, data = directory / "web/current", directory / "web/data/rows"
 
@@ -59,10 +59,10 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Sit
     site.ctl("set", "node", "open", "--tag", "trial")
     site.ctl("set", "domain", "site", "--drift-correction", "correct")
     removal = site.roll_out("remove", "--updater", "web=removed", "--node-tag", "trial", "--priority", "1")
-    removal.reaches("COMPLETED", succeeded=1)
+    removal.wait_for_state("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (False, True)
     site.ctl("delete", "policy", removal.name)
-    removal.reaches("COMPLETED", succeeded=1)
+    removal.wait_for_state("COMPLETED", succeeded=1)
     assert (program.exists(), data.exists()) == (True, True)
 
     site.ctl("set", "desired-state", "open", "--updater", "web=purged")
@@ -75,9 +75,11 @@ def test_component_is_added_and_removed_by_policy_override_and_rollout(site: Sit
     site.ctl("delete", "policy", "site/web")
     site.ctl("set", "desired-state", "open", "--updater", "web=")
     addition = site.roll_out("add", *ADD)
-    addition.reaches("TAIL", succeeded=1, deferred=1)
+    addition.wait_for_state("TAIL", succeeded=1, deferred=1)
     assert "is not allowed in the [applications]" in addition.do("status", "-o", "json")
     data.touch()
-    site.roll_out("add", "--updater", "web=removed", "--version", "web=").reaches("COMPLETED", succeeded=1, unchanged=1)
+    site.roll_out("add", "--updater", "web=removed", "--version", "web=").wait_for_state(
+        "COMPLETED", succeeded=1, unchanged=1
+    )
     assert (program.exists(), data.exists()) == (False, True)
     assert (directory / "calls").read_text().splitlines() == ["start web 1", "stop web 1"] * 3

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from souverix.trust.identity import Kind
-from tests import forked_programs
-from tests.processes import free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import free_port
 from tools.lab.certificates import LocalCertificates
 from tools.lab.federation import LocalFederation
 from tools.lab.http_proxy import HttpProxy
@@ -36,23 +36,23 @@ LONG_AGO = datetime.now(UTC) - timedelta(days=30)
 
 def run(module: str, *words: object, **environment: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", module, *map(str, words)]
-    ran = forked_programs.run(command, {"PATH": "/usr/bin:/bin", "COLUMNS": "300", **environment})
-    assert "Traceback" not in ran.stderr, ran.stderr
-    return ran
+    result = forked_programs.run(command, {"PATH": "/usr/bin:/bin", "COLUMNS": "300", **environment})
+    assert "Traceback" not in result.stderr, result.stderr
+    return result
 
 
-def report_of(ran: subprocess.CompletedProcess[str]) -> Any:
-    report = json.loads(ran.stdout)
-    assert ran.returncode == (report["first_failure"] is not None), ran
+def report_of(result: subprocess.CompletedProcess[str]) -> Any:
+    report = json.loads(result.stdout)
+    assert result.returncode == (report["first_failure"] is not None), result
     return report
 
 
 def outcomes(report: Any) -> set[tuple[str, str]]:
-    return {(each["step"], each["outcome"]) for each in report["findings"]}
+    return {(finding["step"], finding["outcome"]) for finding in report["findings"]}
 
 
 @dataclass
-class Site:
+class DiagnosedZone:
     """A zone below the root, with the linked node edge-1."""
 
     federation: LocalFederation
@@ -88,8 +88,8 @@ class Site:
 
     def wait_for_link(self, state: str) -> None:
         state_dir = self.federation.directory / state
-        ran = run(NODE, "status", "--check", "--wait", "60", "--state-dir", state_dir)
-        assert ran.returncode == 0, ran.stdout
+        result = run(NODE, "status", "--check", "--wait", "60", "--state-dir", state_dir)
+        assert result.returncode == 0, result.stdout
 
     def wait_for_log(self, process: str, text: str) -> None:
         log = self.federation.processes[process].log_path
@@ -101,15 +101,15 @@ with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
 
 
 @pytest.fixture(scope="module")
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DiagnosedZone]:
     setup = getattr(request, "param", Setup.JOIN)
     directory = tmp_path_factory.mktemp("doctor")
     with LocalFederation(directory, TREE, setup=setup, enrolling=[ZONE]) as federation:
         federation.start_all()
         federation.start_agent(ZONE, "edge-1")
-        made = Site(federation)
-        made.wait_for_link("agent-edge-1")
-        yield made
+        zone = DiagnosedZone(federation)
+        zone.wait_for_link("agent-edge-1")
+        yield zone
 
 
 @contextlib.contextmanager
@@ -123,7 +123,7 @@ def behind_firewall() -> Iterator[str]:
 
 
 @with_old_ca
-def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> None:
+def test_every_failure_is_reported_with_a_fix(site: DiagnosedZone, tmp_path: Path) -> None:
     federation, certificates = site.federation, site.federation.certificates
     port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
 
@@ -136,9 +136,9 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     # A node.
     named(site.node(tls=tmp_path / "none"), "settings", "identity.pem: No such file", "token")
     named(site.node(f"zone.invalid:{port}"), "name", "failed to resolve zone.invalid", "DNS configuration")
-    refused = site.node(closed)
-    named(refused, "route", "Connection refused", "that the port in")
-    assert {("tls", "untested"), ("identity", "untested")} <= outcomes(refused)
+    rejection = site.node(closed)
+    named(rejection, "route", "Connection refused", "that the port in")
+    assert {("tls", "untested"), ("identity", "untested")} <= outcomes(rejection)
     with behind_firewall() as dropped:
         named(site.node(dropped, "--timeout", "0.3"), "route", "no response within", "firewalls")
     with HttpProxy({"zone.invalid": "127.0.0.1"}, "edge:right") as proxy:
@@ -153,7 +153,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     named(site.node(federation.address(ROOT)), "tls", "global-control in domain", "correct controllers")
     named(site.node(federation.enrollment_address(ZONE)), "role", "serves only enrollment", "the port")
     (tmp_path / "ahead").write_text("1200")
-    bent = [sys.executable, "-m", "tests.process.bent_clock", tmp_path / "ahead", NODE]
+    bent = [sys.executable, "-m", "tests.process.skewed_clock", tmp_path / "ahead", NODE]
     command = [*map(str, (*bent, *site.node_words()))]
     ahead = subprocess.run(command, capture_output=True, text=True, check=False)
     named(report_of(ahead), "clock", "20m ahead", "NTP")
@@ -178,7 +178,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     renamed = site.controller((own, unknown), (f'id = "{ZONE}-control"', 'id = "unknown"'))
     named(renamed, "role", "is not a child of global-control", "join")
 
-    # A person.
+    # A user.
     named(site.person("bob"), "role", "user:bob has no role", "create role-binding")
     certificates.issue(ZONE, Kind.USER, "carol", at=LONG_AGO)
     named(site.person("carol"), "identity", "the client certificate expired at", "new certificate")
@@ -188,7 +188,7 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("site", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
-def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> None:
+def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: DiagnosedZone) -> None:
     steps = {(step, "ok") for step in ("settings", "name", "route", "tls", "clock", "identity", "role")}
     assert outcomes(site.person()) == steps
     assert outcomes(site.node()) == steps | {("keys", "ok"), ("service", "ok")}
@@ -204,7 +204,7 @@ def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> No
     assert "replaced" not in processes[f"{ZONE}/r1"].log_path.read_text().lower()
 
 
-def test_node_detects_that_its_relay_is_disconnected(site: Site) -> None:
+def test_node_detects_that_its_relay_is_disconnected(site: DiagnosedZone) -> None:
     federation, closed = site.federation, f"127.0.0.1:{free_port()}"
     relay = federation.start_relay(ZONE, "relay-1", server=closed)
     site.wait_for_log("agent/relay-1", "upstream_dial_failed")
@@ -225,18 +225,18 @@ def test_node_detects_that_its_relay_is_disconnected(site: Site) -> None:
         "state_dir": str(federation.directory / "relay-relay-1"),
     }
     file = federation.directory / "relay.toml"
-    file.write_text("".join(f"{name} = {json.dumps(each)}\n" for name, each in settings.items()))
+    file.write_text("".join(f"{name} = {json.dumps(setting)}\n" for name, setting in settings.items()))
     own = report_of(run(NODE, *DOCTOR, "--config", file))
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
 
 
-def test_high_latency_is_not_reported_as_a_failure(site: Site) -> None:
+def test_high_latency_is_not_reported_as_a_failure(site: DiagnosedZone) -> None:
     with LinkProxy(site.address) as link:
         link.delay(0.4)
         assert {outcome for _, outcome in outcomes(site.node(link.endpoint))} == {"ok"}
 
 
-def test_node_is_healthy_between_scheduled_connections(site: Site) -> None:
+def test_node_is_healthy_between_scheduled_connections(site: DiagnosedZone) -> None:
     site.federation.start_agent(ZONE, "buoy", "--connect-interval", "3600")
     site.wait_for_log("agent/buoy", "scheduled_connection_closed")
     report = site.node(node="buoy")
@@ -245,7 +245,7 @@ def test_node_is_healthy_between_scheduled_connections(site: Site) -> None:
 
 
 @with_old_ca
-def test_expired_certificates_are_reported(site: Site) -> None:
+def test_expired_certificates_are_reported(site: DiagnosedZone) -> None:
     federation, expired = site.federation, "the client certificate expired at"
     for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):
         federation.certificates.issue(ZONE, kind, name, at=LONG_AGO)
@@ -256,7 +256,7 @@ def test_expired_certificates_are_reported(site: Site) -> None:
         process.stop()
 
 
-def test_enrollment_reports_a_wrong_port_immediately(site: Site, tmp_path: Path) -> None:
+def test_enrollment_reports_a_wrong_port_immediately(site: DiagnosedZone, tmp_path: Path) -> None:
     federation = site.federation
     fingerprint = federation.certificates.root_fingerprint
     for name, address, cause in (
@@ -283,7 +283,7 @@ def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(
         shutil.rmtree(data)
         snapshot.rename(data)
         federation.start_controller(ROOT)
-        site = Site(federation)
+        site = DiagnosedZone(federation)
         site.wait_for_log(f"{ZONE}/r1", "confirm-membership --admit zone-1-control")
 
         failure = site.controller()["first_failure"]

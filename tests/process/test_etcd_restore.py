@@ -16,9 +16,9 @@ from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1.policy_pb2 import WatchPoliciesRequest
 from souverix.v1.policy_pb2_grpc import PolicyServiceStub
 from tests.contract.restore import RestoreContract, RunningReplica, Start, write
-from tests.etcd_process import EtcdProcess
 from tests.process.etcd_logs import PATIENCE_S, PREFIX
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import eventually, until
@@ -176,7 +176,7 @@ class TestEtcdRestore(RestoreContract):
             for _ in range(50):
                 await other_user.put(b"other", b"")
         replicas = [await start("r1"), await start("r2")]
-        await until(lambda: any(each.replica.is_leader for each in replicas), "a leader")
+        await until(lambda: any(replica.replica.is_leader for replica in replicas), "a leader")
 
         await store.restore("snapshot")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.archives import tar_of
-from tests.forked_programs import CONSTANTS
-from tests.process.updated_nodes import TOP, Node, Rollout, Site, new_site
+from tests.process.updated_nodes import TOP, AgentSite, Node, Rollout, new_site
+from tests.support.builders.archives import tar_of
+from tests.support.processes.forked_programs import CONSTANTS
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import wait_until
 
@@ -26,7 +26,7 @@ files."web.conf".template = "web.j2"
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgentSite]:
     monkeypatch.setitem(CONSTANTS, "souverix.node.work.components.POLL_S", 0.2)
     monkeypatch.setitem(CONSTANTS, "controller.features.policies.restarts.MAX_COMPARING_S", 60)
     with LocalFederation(tmp_path, [TOP]) as federation:
@@ -43,7 +43,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_node_writes_the_previewed_files_and_follows_label_changes(site: Site, tmp_path: Path) -> None:
+def test_node_writes_the_previewed_files_and_follows_label_changes(site: AgentSite, tmp_path: Path) -> None:
     ctl, archive, declared = site.ctl, tmp_path / "web.tar", tmp_path / "web.json"
     written = site.nodes[0].directory / "web/config/web.conf"
 
@@ -81,7 +81,7 @@ def test_node_writes_the_previewed_files_and_follows_label_changes(site: Site, t
     site.await_nodes("drift.state = IN_SPEC", *site.nodes)
 
     ctl("set", "policy", "site/web", "--config", "web:port=82", "--soak-time", "200ms")
-    Rollout(ctl, "site/web").reaches("COMPLETED", succeeded=1)
+    Rollout(ctl, "site/web").wait_for_state("COMPLETED", succeeded=1)
     assert written.read_text() == "oslo:82\n"
     preview({"port": 82, "unused": 1}, 0)
     assert "web keeps running on 1 node: one" in ctl.run("diff", "--take-over", "-f", str(declared)).out

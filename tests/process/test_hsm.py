@@ -28,10 +28,10 @@ from souverix.trust.evidence.keys import is_supported
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.forked_programs import CONSTANTS
-from tests.operator_shell import commands_on
 from tests.process.ctl import Ctl, run_controller
-from tests.softhsm import PIN, SoftHsm, halted_module, softhsm_in
+from tests.support.processes.forked_programs import CONSTANTS
+from tests.support.processes.operator_shell import read_shell_blocks
+from tests.support.processes.softhsm import PIN, SoftHsm, create_softhsm, halted_module
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -58,7 +58,7 @@ def federation(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         yield federation
 
 
-def issued(federation: LocalFederation, node: str) -> Credentials:
+def issue_credentials(federation: LocalFederation, node: str) -> Credentials:
     """Credentials that the controller's authority has issued earlier."""
     now, key = datetime.now(UTC), new_tls_key()
     authority = store_of(federation, "global").load_ca(now)
@@ -83,7 +83,7 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
         call = renewal_pb2_grpc.RenewalServiceStub(channel).RenewCertificate.future(asked, DEADLINE_S)
         if call.code() is grpc.StatusCode.UNAVAILABLE and "PKCS#11" in call.details():
             return False
-        chain = [parse_der(each) for each in call.result().issued.certificates]
+        chain = [parse_der(certificate) for certificate in call.result().issued.certificates]
     return verify_chain(chain, own.roots, datetime.now(UTC)).identity == own.identity
 
 
@@ -93,7 +93,7 @@ def item(federation: LocalFederation) -> str:
 
 def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation, hsm: SoftHsm) -> None:
     ctl, settings = Ctl.at(federation, "global"), federation.config_path("global")
-    nodes = [issued(federation, f"n{number}") for number in range(20)]
+    nodes = [issue_credentials(federation, f"n{number}") for number in range(20)]
     federation.start_agent("global", "edge")
 
     def goes_on(policy: str) -> None:
@@ -136,15 +136,15 @@ def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation
         controller.process.terminate()
         assert controller.process.wait(DEADLINE_S) == 0
 
-    for_backups = [each.path for each in list_referenced_files(load_config(settings))]
+    for_backups = [file.path for file in list_referenced_files(load_config(settings))]
     for path in filter(Path.is_file, (*for_backups, *federation.host_dir("global").rglob("*"), controller.log_path)):
         assert PIN.encode() not in path.read_bytes(), path
 
 
 def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    with softhsm_in(tmp_path, monkeypatch) as hsm:
-        script = "".join(commands_on("security/hardware.md#store-keys-in-an-hsm"))
+    with create_softhsm(tmp_path, monkeypatch) as hsm:
+        script = "".join(read_shell_blocks("security/hardware.md#store-keys-in-an-hsm"))
         subprocess.run(["bash", "-exc", script], cwd=tmp_path, check=True)
         signer = load_pem_public_key((tmp_path / "release.pub").read_bytes())
         assert is_supported(signer)
@@ -158,5 +158,5 @@ def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         keys = ("--old-key", offline / "root-key.pem", "--new-key", str(hsm.uri("signer")))
         files = ("--genesis", tmp_path / "etc/global-genesis.bin", "--out", tmp_path / "chain")
         ctl("pki", "root", "rotate", *keys, *files)
-    private = [each.name for each in tmp_path.rglob("*.pem") if b"PRIVATE" in each.read_bytes()]
+    private = [path.name for path in tmp_path.rglob("*.pem") if b"PRIVATE" in path.read_bytes()]
     assert private == ["identity.pem"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.ctl import Ctl
-from tests.stir import Credentials
+from tests.support.builders.stir import Credentials
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -47,7 +47,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
 
     def outside() -> set[str]:
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
-        return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
+        return {drifted["value"] for drifted in drift.get("policyDrift", {}).get("values", ())}
 
     def read_compliance() -> str:
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]

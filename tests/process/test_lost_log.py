@@ -13,8 +13,8 @@ import pytest
 
 from controller.replica.continuity import get_last_seen_head_file
 from souverix.v1 import controller_pb2
-from tests import forked_programs
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
@@ -62,12 +62,12 @@ def controller(federation: LocalFederation, *arguments: str) -> subprocess.Compl
     return forked_programs.run([sys.executable, "-m", "controller.main", *arguments, "--config", config])
 
 
-def refusal(federation: LocalFederation, *options: str) -> str:
-    """Starts the root's controller, which must refuse. Returns the id of the log that it misses."""
-    ran = controller(federation, "run", *options)
-    assert ran.returncode == 1, ran
-    assert "souverix-controller restore" in ran.stderr
-    (log_id,) = re.findall(r"--abandon-log (\w+)", ran.stderr)
+def expect_startup_failure(federation: LocalFederation, *options: str) -> str:
+    """Starts the root controller, which must fail. Returns the ID of the missing log."""
+    result = controller(federation, "run", *options)
+    assert result.returncode == 1, result
+    assert "souverix-controller restore" in result.stderr
+    (log_id,) = re.findall(r"--abandon-log (\w+)", result.stderr)
     return str(log_id)
 
 
@@ -112,7 +112,7 @@ def test_a_root_without_its_log_refuses_to_start_until_it_is_restored(
     stop(federation)
     lose_log(federation)
     # A supervisor starts it again and again.
-    assert refusal(federation) == refusal(federation)
+    assert expect_startup_failure(federation) == expect_startup_failure(federation)
     restore(federation, tmp_path / "backup.tar")
 
 
@@ -122,7 +122,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     stop(federation)
     log = federation.data_dir(ROOT) / "log.sqlite"
     first = log.rename(tmp_path / "first.sqlite")
-    first_id = refusal(federation)
+    first_id = expect_startup_failure(federation)
     federation.configure(ROOT, "access.admins = []")
     assert "leaving no administrator" in controller(federation, "run", "--abandon-log", first_id).stderr
     abandon(federation, first_id)
@@ -133,7 +133,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     # The option was left in place, and the store has another log.
     lose_log(federation)
     first.rename(log)
-    assert refusal(federation, "--abandon-log", first_id) != first_id
+    assert expect_startup_failure(federation, "--abandon-log", first_id) != first_id
 
     # The backup is of another log than the last seen head knows.
     lose_log(federation)

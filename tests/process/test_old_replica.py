@@ -21,9 +21,9 @@ from controller.replica import log_freshness
 from controller.replica.genesis import create_genesis
 from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter, free_port
-from tools.lab.clients import reason_of
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter, free_port
+from tools.lab.clients import error_reason
 from tools.lab.stubs import Stub
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import DEADLINE_S
@@ -35,8 +35,8 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 FLEET = "souverix.v1.NodeService"
 
 
-class Asked:
-    """One replica, as a client meets it."""
+class ReplicaClient:
+    """A client of one replica."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.stub = Stub(channel)
@@ -53,23 +53,23 @@ class Asked:
             await self.stub.UpdatePolicy(request, timeout=DEADLINE_S)
 
     async def read(self, metadata: Any = ()) -> tuple[str, str]:
-        """The policy's version, and up to when the replica says that it knows its log; empty: now."""
+        """Returns the policy's version and the replica's as-of time, which is empty if the replica is current."""
         request = policy_pb2.GetPolicyRequest(name=POLICY)
         call = self.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
         version = (await call).policy.spec.version
-        told = dict(await call.initial_metadata())
-        return str(version), str(told.get("souverix-as-of", ""))
+        response_metadata = dict(await call.initial_metadata())
+        return str(version), str(response_metadata.get("souverix-as-of", ""))
 
     async def health(self, service: str = "") -> int:
-        """What it says of a service."""
+        """Returns a service's health status."""
         request = health_pb2.HealthCheckRequest(service=service)
         return int((await self._health.Check(request, timeout=DEADLINE_S)).status)
 
     async def until_health(self, status: int) -> None:
-        """Waits until it says so of all services together."""
+        """Waits until the replica's overall health has this status."""
         watch = self._health.Watch(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
-        async for told in watch:
-            if told.status == status:
+        async for update in watch:
+            if update.status == status:
                 break
         watch.cancel()
 
@@ -88,7 +88,7 @@ def _soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer) -> AsyncIterator[Asked]:
+async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer) -> AsyncIterator[ReplicaClient]:
     """A replica of the root's controller, once it serves."""
     config = ControllerConfig(
         ControllerSection("global-control", "global", directory / name, replica=name),
@@ -100,7 +100,7 @@ async def replica(directory: Path, name: str, endpoint: str, root: Ed25519Signer
     async with run_replica(config) as started, grpc.aio.insecure_channel(config.listen.address) as channel:
         await started.wait_until_replayed()
         await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
-        asked = Asked(channel)
+        asked = ReplicaClient(channel)
         await asked.until_health(SERVING)
         yield asked
 
@@ -141,12 +141,12 @@ async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
                 domain_pb2.GetDomainRequest(name="domains/global"), timeout=DEADLINE_S
             )
             assert domain.domain.as_of_time.ToMilliseconds() / 1000 < written_s
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as exc_info:
                 await standby.read(CURRENT)
-            assert reason_of(refused.value) == "NOT_CURRENT"
+            assert error_reason(exc_info.value) == "NOT_CURRENT"
             with pytest.raises(grpc.aio.AioRpcError) as ended:
                 await to_the_end(watch)
-            assert reason_of(ended.value) == "NOT_CURRENT"
+            assert error_reason(ended.value) == "NOT_CURRENT"
             assert await leader.read(CURRENT) == ("unseen", "")
 
             link.heal()

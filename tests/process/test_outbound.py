@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.v1 import lifecycle_pb2, node_pb2
-from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tests.support.fakes.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -20,7 +20,7 @@ QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE
 
 
 @dataclass(frozen=True)
-class Running:
+class OutboundHarness:
     """A controller with two replicas, and its receivers."""
 
     federation: LocalFederation
@@ -38,8 +38,8 @@ class Running:
             )
             clients.stub.TransitionNode(transit, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
-    def told(self) -> list[str]:
-        """The resources of the items that were told to begin, one for each message.
+    def alerted_resources(self) -> list[str]:
+        """Returns the resource of each alert that announced a new attention item.
 
         A leader that is killed before it has stored the answer leaves the message to the next one, with the same id.
         """
@@ -49,11 +49,11 @@ class Running:
 
     def audited(self) -> set[str]:
         """The resources of the writes that the SIEM knows."""
-        return {each["record"].get("resource", "") for each in self.siem.entries()}
+        return {entry["record"].get("resource", "") for entry in self.siem.entries()}
 
 
 @pytest.fixture
-def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
+def harness(tmp_path: Path, etcd_binary: Path) -> Iterator[OutboundHarness]:
     plans = [DomainPlan(DOMAIN, kind="global", level="global", replicas=2)]
     secret = tmp_path / "secret"
     secret.write_text(SECRET_LINE)
@@ -69,19 +69,19 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
             f'[audit_receiver]\naddress = "{siem.address}"\ntls = false\n',
         )
         federation.start_all()
-        yield Running(federation, hook, siem)
+        yield OutboundHarness(federation, hook, siem)
 
 
-def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(running: Running) -> None:
-    running.quarantine("n1")
-    wait_until(lambda: running.told() == ["nodes/n1"], "the first item")
-    wait_until(lambda: "nodes/n1" in running.audited(), "the first audit entries")
-    running.siem.go_away()
-    running.quarantine("n2")
-    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2"], "the second item")
-    leader = running.federation.wait_for_leader(DOMAIN)
-    running.federation.processes[f"{DOMAIN}/r{leader}"].kill()
-    running.quarantine("n3")
-    running.siem.come_back()
-    wait_until(lambda: running.told() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
-    wait_until(lambda: {"nodes/n2", "nodes/n3"} <= running.audited(), "entries of the outage")
+def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(harness: OutboundHarness) -> None:
+    harness.quarantine("n1")
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1"], "the first item")
+    wait_until(lambda: "nodes/n1" in harness.audited(), "the first audit entries")
+    harness.siem.go_offline()
+    harness.quarantine("n2")
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1", "nodes/n2"], "the second item")
+    leader = harness.federation.wait_for_leader(DOMAIN)
+    harness.federation.processes[f"{DOMAIN}/r{leader}"].kill()
+    harness.quarantine("n3")
+    harness.siem.come_online()
+    wait_until(lambda: harness.alerted_resources() == ["nodes/n1", "nodes/n2", "nodes/n3"], "the third item")
+    wait_until(lambda: {"nodes/n2", "nodes/n3"} <= harness.audited(), "entries of the outage")

@@ -24,9 +24,9 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, controller_pb2, payload_pb2
 from tests.process.ctl import Ctl
-from tests.processes import accepts_connections
-from tests.small_disk import MIB, SmallDisk, may_mount
-from tests.tar_releases import release
+from tests.support.builders.tar_releases import release
+from tests.support.processes.starter import accepts_connections
+from tests.support.small_disk import MIB, SmallDisk, can_mount
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -35,7 +35,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
 SIZE_BYTES = 20 * MIB
-#: What a link may carry for one payload: frames and TLS, and the events of the meantime.
+#: The traffic limit for one payload, including framing, TLS and concurrent events.
 MAX_CARRIED_BYTES = 1.05 * SIZE_BYTES
 
 
@@ -45,11 +45,11 @@ class Tree:
 
     federation: LocalFederation
     link: LinkProxy
-    top: Clients
+    root: Clients
     zone: Clients
 
     def upload(self, content: bytes = b"") -> str:
-        """Uploads a payload, by default a new one, for the zone at the top. Returns its digest."""
+        """Uploads a payload for the zone to the root, by default a new one. Returns its digest."""
         content = content or os.urandom(SIZE_BYTES)
         digest = sha256_digest(content)
 
@@ -58,7 +58,7 @@ class Tree:
             for at in range(0, len(content), CHUNK_BYTES):
                 yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
-        reply = self.top.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
+        reply = self.root.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
         assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
         return digest
 
@@ -106,10 +106,10 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tree]:
         with federation:
             federation.start_all()
             with (
-                Clients(federation.address(ROOT), federation.client_tls(ROOT)) as top,
+                Clients(federation.address(ROOT), federation.client_tls(ROOT)) as root,
                 Clients(federation.address(ZONE), federation.client_tls(ZONE)) as zone,
             ):
-                yield Tree(federation, link, top, zone)
+                yield Tree(federation, link, root, zone)
 
 
 def test_concurrent_node_downloads_share_one_upstream_transfer(tree: Tree) -> None:
@@ -137,7 +137,7 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
             kind="ARTIFACT_KIND_FILES", component="app", version=str(version), digest=digest
         )
         request = artifact_pb2.CreateArtifactRequest(domain=ROOT, artifact_id=f"app-{version}", spec=spec)
-        tree.top.stub.CreateArtifact(request, timeout=DEADLINE_S)
+        tree.root.stub.CreateArtifact(request, timeout=DEADLINE_S)
     listing = artifact_pb2.ListArtifactsRequest(domain=ROOT)
     operator = tree.federation.certificates.client_tls(ZONE, of=ROOT)
     with Clients(tree.federation.address(ZONE), operator) as zone:
@@ -147,20 +147,20 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
         relay = tree.federation.relay_address("relay-2")
         wait_until(lambda: accepts_connections(int(relay.rpartition(":")[2])), "the relay")
         tree.fetch(old, "d1", "d2", server=relay)
-        before = [each.reply_bytes for each in (tree.link, link)]
+        before = [proxy.reply_bytes for proxy in (tree.link, link)]
         tree.fetch(new, "d1", "d2", server=relay)
         tree.fetch(newest, "without-a-base", server=relay)
-        for each, before_bytes in zip((tree.link, link), before, strict=True):
-            assert each.reply_bytes - before_bytes < len(release(0)) / 4
+        for proxy, before_bytes in zip((tree.link, link), before, strict=True):
+            assert proxy.reply_bytes - before_bytes < len(release(0)) / 4
 
 
 def test_killed_zone_resumes_its_download(tree: Tree) -> None:
     digest = tree.upload()
     tree.link.slow(8 * MIB)
-    asking = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
+    download = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
     wait_until(lambda: tree.stored_bytes(digest) > SIZE_BYTES // 2, "half of the payload")
     tree.restart_zone()
-    asking.cancel()
+    download.cancel()
     tree.link.heal()
     stored_bytes, before_bytes = tree.stored_bytes(digest), tree.link.reply_bytes
     assert stored_bytes > SIZE_BYTES // 2
@@ -179,7 +179,7 @@ def test_tampered_content_is_rejected_and_downloaded_again(tree: Tree) -> None:
 
 
 def test_full_disk_rejects_only_payloads(tree: Tree, tmp_path: Path) -> None:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
     digest = tree.upload()
     with SmallDisk(tree.federation.data_dir(ZONE) / "payloads", 2 * SIZE_BYTES):

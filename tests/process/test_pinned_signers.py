@@ -12,11 +12,11 @@ import pytest
 from souverix.agent.v1 import action_pb2
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust.documents import sha256_digest
-from tests.archives import tar_of
-from tests.process.console.consoles import console_of
+from tests.process.console.consoles import open_user_console
 from tests.process.ctl import Ctl
-from tests.signers import Signer, pins
-from tests.tar_releases import application
+from tests.support.builders.archives import tar_of
+from tests.support.builders.signers import Signer, pins_text
+from tests.support.builders.tar_releases import application
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -27,10 +27,10 @@ OWNERS = (ALICE.pinned(signs_pins=True), BOB.pinned(signs_pins=True))
 
 
 @dataclass
-class Site:
+class PinnedSignerSite:
     federation: LocalFederation
     directory: Path
-    top: Ctl
+    root: Ctl
     zone: Ctl
     more_files: dict[str, str] = field(default_factory=dict)
 
@@ -38,7 +38,7 @@ class Site:
         self.federation.start_agent(ZONE, NODE, "--config", str(self.directory / "node.toml"))
 
     def pack(self, text: str) -> tuple[str, str]:
-        """Returns the path and the digest of an archive whose file `what` has a text."""
+        """Returns the path and digest of an archive with the given content in its file `what`."""
         archive = self.directory / f"{text}.tar"
         archive.write_bytes(tar_of({"what": text, **self.more_files}))
         return str(archive), sha256_digest(archive.read_bytes())
@@ -46,11 +46,11 @@ class Site:
     def publish(self, version: str, *evidence: str) -> None:
         name = ("--component", "app", "--component-version", version, "--kind", "files")
         content = ("--payload", self.pack(version)[0])
-        self.top("create", "artifact", f"{TOP}/app-{version}", *name, *content, *evidence)
+        self.root("create", "artifact", f"{TOP}/app-{version}", *name, *content, *evidence)
 
     def statement(self, version: str, counter: int, signer: Signer, *more: str) -> str:
         out = str(self.directory / f"{version}-{signer.name}-{len(more)}.json")
-        self.top(
+        self.root(
             *("create", "statement", "--component", "app", "--component-version", version),
             *("--counter", str(counter), "--payload", self.pack(version)[0], *more),
             *("--signing-key", signer.key_file(self.directory), "--out", out),
@@ -70,24 +70,24 @@ class Site:
         draft = self.directory / "draft"
         draft.write_bytes(desired.SerializeToString())
         draft.replace(self.lie_file)
-        self.zone("label", "node", NODE, f"lie={name}")  # It then looks at the node again.
+        self.zone("label", "node", NODE, f"lie={name}")  # Makes the controller re-evaluate the node.
 
     @property
     def lie_file(self) -> Path:
         return self.federation.config_path(ZONE).with_name("lie")
 
     def verification(self) -> Any:
-        found = self.top.run("get", "node", NODE, "-o", "json")
+        found = self.root.run("get", "node", NODE, "-o", "json")
         state = found.json["node"].get("actualState", {}) if found.code == 0 else {}
         return state.get("components", [{}])[0].get("verification", {})
 
     def update_states(self) -> list[str]:
         state = self.zone("get", "node", NODE, "-o", "json").json["node"]["actualState"]
-        return [each["state"] for each in state["components"][0].get("updates", [])]
+        return [update["state"] for update in state["components"][0].get("updates", [])]
 
-    def await_refusal(self, version: str, cause: str) -> None:
+    def wait_for_rejection(self, version: str, cause: str) -> None:
         item = f"the node rejected app {version}: {cause}"
-        wait_until(lambda: item in self.top("get", "attention", "-o", "json").out, item)
+        wait_until(lambda: item in self.root("get", "attention", "-o", "json").out, item)
 
     def await_release(self, version: str, **verified: object) -> None:
         def is_done() -> bool:
@@ -102,7 +102,7 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[PinnedSignerSite]:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     directory = tmp_path / NODE
     directory.mkdir()
@@ -111,50 +111,50 @@ def site(tmp_path: Path) -> Iterator[Site]:
         f"config_directory = '{directory}/config'\ninspect_interval_s = 1\n"
         f"[applications]\nupdaters = ['files']\ndirectory = '{tmp_path}/added'\nhealthy_s = 0.1\n"
     )
-    (directory / "node.pins.toml").write_text(pins(*OWNERS, THIEF.pinned("app"), threshold=2))
+    (directory / "node.pins.toml").write_text(pins_text(*OWNERS, THIEF.pinned("app"), threshold=2))
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_controller(TOP)
         federation.start_controller(ZONE, module="tests.process.lying_controller")
-        site = Site(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
+        site = PinnedSignerSite(federation, directory, Ctl.at(federation, TOP), Ctl.at(federation, ZONE))
         site.start_agent()
         federation.wait_for_leader(TOP)
         federation.wait_for_authority(ZONE)
         wait_until(lambda: site.verification().get("pinned"), "the node's pins at the top")
-        site.top("set", "domain", TOP, "--drift-correction", "correct")
+        site.root("set", "domain", TOP, "--drift-correction", "correct")
         yield site
 
 
-def succeed(site: Site, generation: int, text: str) -> None:
-    """Both owners sign a generation of the pins, and it is published at the top."""
+def publish_next_pins(site: PinnedSignerSite, generation: int, text: str) -> None:
+    """Signs a generation of the pins as both owners, and publishes it at the root."""
     new, out = site.directory / f"{generation}.toml", str(site.directory / f"{generation}.json")
     old = new.with_stem(str(generation - 1)) if generation > 2 else new.with_name("node.pins.toml")
     new.write_text(text)
     for owner in (ALICE, BOB):
         key = ("--signing-key", owner.key_file(site.directory), "--out", out)
-        site.top("pki", "pins", "sign", str(new), "--previous", str(old), *key)
-    site.top("pki", "pins", "publish", out, "--domain", TOP)
+        site.root("pki", "pins", "sign", str(new), "--previous", str(old), *key)
+    site.root("pki", "pins", "publish", out, "--domain", TOP)
 
 
-def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
+def test_node_enforces_its_pins_and_rejects_forged_releases(site: PinnedSignerSite) -> None:
     signature = site.directory / "signature"
     signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
     site.publish("2", "--payload-signature", str(signature))
     site.zone("set", "desired-state", NODE, "--version", "app=2")
     site.await_release("2", grade="VERIFICATION_GRADE_SIGNATURE", signer="thief")
 
-    # While the node is away, its pins change twice: the stolen key is replaced, and statements are demanded.
+    # While the node is offline, its pins change twice: the stolen key is replaced, and statements become required.
     site.federation.processes[f"agent/{NODE}"].stop()
     signers = (*OWNERS, BUILD.pinned("app"))
-    succeed(site, 2, pins(*signers, threshold=2, generation=2))
-    succeed(site, 3, pins(*signers, threshold=2, generation=3, require_statement=["app"]))
+    publish_next_pins(site, 2, pins_text(*signers, threshold=2, generation=2))
+    publish_next_pins(site, 3, pins_text(*signers, threshold=2, generation=3, require_statement=["app"]))
     site.publish("3", "--envelope", site.statement("3", 3, BUILD))
     site.publish("1", "--envelope", site.statement("1", 1, BUILD))
     site.zone("set", "desired-state", NODE, "--version", "app=3")
     site.start_agent()
     site.await_release("3", grade="VERIFICATION_GRADE_STATEMENT", counter=3, generation=3)
-    shown = site.top("describe", "node", NODE).out
-    assert "statement by build, counter 3" in shown
-    with console_of(site.top) as person:
+    output = site.root("describe", "node", NODE).out
+    assert "statement by build, counter 3" in output
+    with open_user_console(site.root) as person:
         assert "statement by build, counter 3" in person.read(f"/nodes/{NODE}")
 
     (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
@@ -169,20 +169,20 @@ def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
     ]
     for lie, cause in lies:
         site.lie(*lie)
-        site.await_refusal(lie[0], cause)
+        site.wait_for_rejection(lie[0], cause)
         assert site.installed() == "3"
 
-    # The owner permits what the node has just refused.
+    # The owner permits what the node has just rejected.
     site.lie_file.unlink()
     site.zone("set", "desired-state", NODE, "--version", "app=1")
     permission = site.statement("1", 1, BUILD, "--rollback-from", "3")
-    site.top("create", "envelope", f"{TOP}/app-1", permission)
+    site.root("create", "envelope", f"{TOP}/app-1", permission)
     site.await_release("1", counter=1, highestCounter=3)
-    wait_until(lambda: "rejected" not in site.top("get", "attention").out, "the end of the item")
+    wait_until(lambda: "rejected" not in site.root("get", "attention").out, "the end of the item")
 
 
-def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: Site) -> None:
-    (site.directory / "node.pins.toml").write_text(pins(BUILD.pinned("app", "web")))
+def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: PinnedSignerSite) -> None:
+    (site.directory / "node.pins.toml").write_text(pins_text(BUILD.pinned("app", "web")))
     calls, archive = site.federation.directory / "added/calls", site.directory / "added.tar"
 
     def add(name: str, version: str, named: str, signer: Signer) -> None:
@@ -209,7 +209,7 @@ def test_malicious_controller_can_add_only_applications_signed_under_that_name(s
     assert calls.read_text() == "start web 4\n"
 
 
-def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: Site) -> None:
+def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: PinnedSignerSite) -> None:
     file, marker = site.directory / "config/app.conf", site.directory / "marker"
     run = f"touch {marker}"
 
@@ -258,6 +258,6 @@ def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: 
     archive, unsigned = site.pack("evil")
     site.zone("create", "payload", archive)
     site.lie("6", unsigned)
-    site.await_refusal("6", "the release is not signed")
+    site.wait_for_rejection("6", "the release is not signed")
     assert not marker.exists()
-    assert [each.read_text() for each in file.parent.iterdir()] == ["name a at oslo"]
+    assert [path.read_text() for path in file.parent.iterdir()] == ["name a at oslo"]

@@ -18,9 +18,9 @@ import pytest
 from souverix.node.relay.enrollment import MAX_PROXIED
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
-from tests import forked_programs
 from tests.process.ctl import Ctl
-from tests.processes import accepts_connections, free_port
+from tests.support.processes import forked_programs
+from tests.support.processes.starter import accepts_connections, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
@@ -31,7 +31,7 @@ DAY = timedelta(days=1)
 
 
 @dataclass
-class Site:
+class RelayedSite:
     """`listeners` are the enrollment listeners of the standby and the leader, behind the uplink."""
 
     federation: LocalFederation
@@ -49,7 +49,7 @@ class Site:
         return self.federation.certificates.issue(ZONE, kind, name, at=begun, lifetime=DAY)
 
     def start_relay(self, *options: str, tls: Path | None = None) -> None:
-        listeners = ",".join(each.endpoint for each in self.listeners)
+        listeners = ",".join(listener.endpoint for listener in self.listeners)
         options += ("--enrollment", listeners, "--enrollment-listen", self.enrollment)
         self.federation.start_relay(ZONE, RELAY, *options, server=self.uplink.endpoint, tls=tls)
         wait_until(lambda: accepts_connections(self.port), "the relay listening")
@@ -71,7 +71,7 @@ with_old_ca = pytest.mark.parametrize("site", [Setup.OFFLINE_CA], indirect=True)
 
 
 @pytest.fixture
-def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RelayedSite]:
     setup = getattr(request, "param", Setup.JOIN)
     plan = DomainPlan(ZONE, kind="global", level="global", replicas=2)
     federation = LocalFederation(tmp_path, [plan], setup=setup, enrolling=[ZONE])
@@ -88,12 +88,12 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
         )
         operator = federation.certificates.leaf(ZONE, Kind.USER, "operator")
         ctl = Ctl(federation.address(ZONE, leader), SOUVERIX_TLS=str(operator))
-        yield Site(federation, ctl, uplink, listeners, free_port())
+        yield RelayedSite(federation, ctl, uplink, listeners, free_port())
 
 
 @with_old_ca
 def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_machine(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    site: RelayedSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(forked_programs.CONSTANTS, "souverix.node.link.renewing.INITIAL_PAUSE_S", 0.3)
     links = (site.uplink, *site.listeners)
@@ -120,7 +120,7 @@ def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_mac
     site.wait_until_live("edge-2")
 
 
-def test_relay_restart_during_a_download_does_not_fail_the_update(site: Site, tmp_path: Path) -> None:
+def test_relay_restart_during_a_download_does_not_fail_the_update(site: RelayedSite, tmp_path: Path) -> None:
     content, release = os.urandom(2_000_000), tmp_path / "release.tar"
     with tarfile.open(release, "w") as archive:
         member = tarfile.TarInfo("program")

@@ -17,7 +17,7 @@ from controller.pki.key_store import KeyStore
 from controller.pki.signing_keys import SigningKeys
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.trust.identity import Kind
-from tests import forked_programs
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import wait_until
@@ -61,8 +61,8 @@ class Garden:
         return path
 
     def write_log(self, *lines: str) -> None:
-        """Writes a log that is too long, with all secrets so far, and others that only their form gives away."""
-        known = [f"leaked {each} here" for each in self._planted]
+        """Writes an oversized log with all planted secrets, plus others that only their format identifies."""
+        known = [f"leaked {secret} here" for secret in self._planted]
         unknown = [
             f"token {ROOT}.0a1b.{self.plant(secrets.token_hex(32))}.Q2hh",
             f"authorization: Bearer {self.plant()}",
@@ -75,18 +75,18 @@ class Garden:
         self.log.write_text(filler + "\n".join([*known, *unknown, *lines, "the last line\n"]))
 
     def bundle(self, module: str, *words: object) -> dict[str, str]:
-        """Makes a bundle, sees that it is private and has no secret, and returns its files."""
+        """Creates a support bundle, checks that it is private and has no secrets, and returns its files."""
         out = self.directory / f"{secrets.token_hex(4)}.tar.gz"
         command = [sys.executable, "-m", module, "support-bundle", "--out", out, *words]
-        ran = forked_programs.run([*map(str, command)], self._environment)
-        assert (ran.returncode, ran.stdout.strip()) == (0, str(out)), ran
+        result = forked_programs.run([*map(str, command)], self._environment)
+        assert (result.returncode, result.stdout.strip()) == (0, str(out)), result
         assert stat.S_IMODE(out.stat().st_mode) == 0o600
         with tarfile.open(out) as tar:
-            assert all(each.size <= MAX_LOG_BYTES for each in tar)
+            assert all(member.size <= MAX_LOG_BYTES for member in tar)
             files = {
-                each.name.partition("/")[2]: content.read().decode()
-                for each in tar
-                if (content := tar.extractfile(each))
+                member.name.partition("/")[2]: content.read().decode()
+                for member in tar
+                if (content := tar.extractfile(member))
             }
         assert not [(n, s) for n, text in files.items() for s in self._planted if s in text]
         assert "grpcio" in json.loads(files["versions.json"])["packages"]

@@ -15,7 +15,7 @@ from souverix.tpm.keys import NodeKeys
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.identity import Kind
 from tests.process.ctl import Ctl
-from tests.process.secret_search import files_with
+from tests.process.secret_search import files_leaking
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.swtpm import Swtpm
@@ -68,12 +68,12 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
     def updates() -> list[str]:
         """The record omits fields that have their default value."""
         record = json.loads((state / "components/app/record.json").read_text())
-        return [each.get("state", "") for each in (record.get("update"), *record.get("history", ())) if each]
+        return [update.get("state", "") for update in (record.get("update"), *record.get("history", ())) if update]
 
     def switch_off() -> None:
         agent.stop()
         with (state / "components/lock").open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # The updating process has ended, too.
+            fcntl.flock(lock, fcntl.LOCK_EX)  # The updater service has ended, too.
         shutil.rmtree(tmpfs)
 
     with lab:
@@ -86,7 +86,7 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         file_key = key()
         ctl("set", "desired-state", NODE, *secret("host:a", "earlier"))
         arrives(document, "earlier")
-        assert files_with(disk, SECRET)
+        assert files_leaking(disk, SECRET)
 
         enroll_by_tpm(lab, ZONE, NODE, tpm)
         wait_until(lambda: key() not in ("", file_key), "the key is that of the TPM", 180)
@@ -95,12 +95,12 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         ctl("create", "policy", f"{ZONE}/base", "-f", str(policy), *secret("app:c", "shared"))
         arrives(document, "own")
         wait_until(lambda: updates() == ["SUCCEEDED"], "the component is updated")
-        told = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
-        assert told.out.count("[secret]") == 3
+        result = ctl("command", "run-script", NODE, "--script", "tell", "--wait", "-o", "json")
+        assert result.out.count("[secret]") == 3
         directory, output = (app / "validated-on").read_text().splitlines()
         assert Path(directory).is_relative_to(tmpfs)
         assert output.startswith("/memfd:")
-        assert not files_with(disk, SECRET)
+        assert not files_leaking(disk, SECRET)
         assert not (state / "secrets.key").exists()
         switch_off()
 
@@ -123,4 +123,4 @@ def test_a_copied_disk_reveals_no_secret(tmp_path: Path, tmpfs_path: Path, new_t
         wait_until(lambda: "secrets were lost" in twin(), "the loss is reported")
         ctl("set", "desired-state", NODE, *secret("host:a", "again"), *secret("host:b", "again"))
         arrives(document, "again")
-    assert not files_with(disk, SECRET)
+    assert not files_leaking(disk, SECRET)

@@ -1,4 +1,4 @@
-"""Real agents with the updater `files`, what is on their disks, and what `souverixctl` says about their rollouts."""
+"""Runs real agents with the `files` updater, and inspects their disks and their rollout status."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Rollout:
 
     def revisions(self) -> list[str]:
         """The revision IDs, newest first."""
-        return [each["id"] for each in json.loads(self.do("history", "-o", "json"))["revisions"]]
+        return [revision["id"] for revision in json.loads(self.do("history", "-o", "json"))["revisions"]]
 
     def status(self) -> tuple[str, dict[str, int]]:
         """The state, and the numbers of nodes in all waves."""
@@ -59,7 +59,7 @@ class Rollout:
         del counts["succeededDomains"]
         return shown.get("state", "").removeprefix("ROLLOUT_STATE_"), dict(counts)
 
-    def reaches(self, state: str, **counts: int) -> None:
+    def wait_for_state(self, state: str, **counts: int) -> None:
         """Waits for a state with exactly these numbers of nodes."""
         try:
             wait_until(lambda: self.status() == (state, counts), f"{state} with {counts}")
@@ -67,15 +67,15 @@ class Rollout:
             error.add_note(self.do("status"))
             raise
 
-    def explains(self, advice: str, nodes: Mapping[str, str] = {}) -> dict[str, str]:
+    def wait_for_explanation(self, advice: str, nodes: Mapping[str, str] = {}) -> dict[str, str]:
         """Waits for the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
 
         def check() -> dict[str, str]:
             shown = json.loads(self.do("status", "-o", "json"))
             found = shown.get("nodes", [])
-            states = {each["node"]: each["state"] for each in found}
+            states = {node["node"]: node["state"] for node in found}
             assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
-            return {each["node"]: each.get("reason", "") for each in found}
+            return {node["node"]: node.get("reason", "") for node in found}
 
         return eventually(check)
 
@@ -103,13 +103,13 @@ class Node:
         return self.directory / component / "current" / name
 
     def runs(self, component: str = "app") -> str:
-        """What the active release says that it is, such as "app 1.0"."""
+        """Returns the name and version in the active release, such as "app 1.0"."""
         try:
             return self.file("what", component).read_text()
         except FileNotFoundError:
             return ""
 
-    def comes_to(self, version: str, component: str = "app") -> None:
+    def wait_for_version(self, version: str, component: str = "app") -> None:
         wanted = f"{component} {version}"
         wait_until(lambda: self.runs(component) == wanted, f"{wanted} on {self.id}")
 
@@ -123,8 +123,8 @@ class Node:
 
 
 @dataclass
-class Site:
-    """A domain of its own at a controller that tests share."""
+class AgentSite:
+    """One test's domain at a shared controller."""
 
     federation: LocalFederation
     domain: str
@@ -133,7 +133,7 @@ class Site:
     policies: set[str] = field(default_factory=set)
 
     def add_node(self, *components: str, check: str = CHECK, settings: str = "", updater: str = "files") -> Node:
-        """Starts a machine that came with version 1.0 of its components, by default `app`."""
+        """Starts a node with version 1.0 of its components preinstalled. The default component is `app`."""
         node = Node(self.federation, f"{self.domain}-{len(self.nodes) + 1}")
         text, components = settings, components or ("app",)
         for component in components:
@@ -165,13 +165,13 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
         query = ("get", "nodes", "--domain", self.domain, "--filter", node_filter, "-o", "json")
         ids = {node.id for node in nodes}
         wait_until(
-            lambda: {each["id"] for each in self.ctl(*query).json.get("nodes", [])} == ids, f"{ids} with {node_filter}"
+            lambda: {node["id"] for node in self.ctl(*query).json.get("nodes", [])} == ids, f"{ids} with {node_filter}"
         )
 
     def await_reports(self) -> None:
         self.await_nodes("mode = LIVE AND version = 1.0 AND health = OK", *self.nodes)
 
-    def take_away(self, node: Node) -> None:
+    def take_offline(self, node: Node) -> None:
         node.stop()
         self.await_nodes("mode != LIVE AND mode != DELAYED", node)
 
@@ -199,7 +199,7 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
     def adopt(self) -> None:
         """Declares the preinstalled version in the policy `app`, so that later revisions have a rollback target."""
         self.await_reports()
-        self.roll_out("app", "--version", "app=1.0").reaches("COMPLETED", unchanged=len(self.nodes))
+        self.roll_out("app", "--version", "app=1.0").wait_for_state("COMPLETED", unchanged=len(self.nodes))
 
     def run_job(self, job: str, action: str) -> Rollout:
         name = f"{self.domain}/{job}"
@@ -208,9 +208,9 @@ RESTART = 'echo "$(cat current/what)" >> ../starts'
 
 
 @contextmanager
-def new_site(federation: LocalFederation, domain: str) -> Iterator[Site]:
+def new_site(federation: LocalFederation, domain: str) -> Iterator[AgentSite]:
     """Creates a domain, and stops its agents afterwards."""
-    site = Site(federation, domain, Ctl.at(federation, TOP.domain))
+    site = AgentSite(federation, domain, Ctl.at(federation, TOP.domain))
     site.ctl("create", "domain", domain, "--parent", TOP.domain, "--kind", "edge-zone")
     try:
         yield site

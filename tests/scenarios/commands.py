@@ -30,17 +30,17 @@ from federation.writes.stream_revocation import streams_in_subtree
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
-from tests.federation_fixture import MemoryController, genesis_of, read_on
-from tests.federation_store import MemoryStore, contents
 from tests.scenarios import words
 from tests.scenarios.controllers import Controller, Output, connect
-from tests.unit.federation.revoked_tree import decide
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search, sign_test_genesis
+from tests.support.fakes.memory_store import MemoryStore, state_contents
+from tests.unit.federation.revoked_tree import write_batch_decision
 
 USER = "user:ann"
 
 ASPECTS = {field: aspect_by_name(name) for name, field in words.FIELDS.items()}
 
-#: What autonomy must allow for a write of an aspect. For all others, it is `OPERATE`.
+#: The autonomy permission that each aspect requires. The default is `OPERATE`.
 PERMISSIONS = {"policy": AutonomyPermission.POLICIES, "desired_state": AutonomyPermission.VERSIONS}
 
 
@@ -81,7 +81,7 @@ class Commands:
         names = path[::2]
         if not self._controllers:
             root = self._add(names[0], Ed25519Signer.generate())
-            genesis = genesis_of(root.root_signer, root.name, root.signer, root.name)
+            genesis = sign_test_genesis(root.root_signer, root.name, root.signer, root.name)
             written = root.name, f"domains/{root.name}", GENESIS, genesis
             root.submit(lambda proposal: proposal.write(*written, principal=USER))
         may = autonomy == "yes"
@@ -180,7 +180,7 @@ class Commands:
         request: str = "",
         content: bytes = b"",
     ) -> None:
-        """Takes the way of every client write: made here, forwarded to the master-of-record, or refused."""
+        """Routes a write like any client write: executes it, forwards it to the master-of-record, or rejects it."""
         controller = self._controllers[at]
         me, table = controller.identity, controller.state.authority
         master = table.records[domain].master_of_record if domain in table.records else at
@@ -233,7 +233,7 @@ class Commands:
             MemoryController.submit(controller, report)
         controller.submit(report)
 
-    # What a controller knows.
+    # Commands that inspect a controller.
 
     def show(self, at: str, subject: str) -> None:
         """`show zone-a1 policies/radio`: shows what a controller knows, and at which levels above it is durable."""
@@ -243,8 +243,8 @@ class Commands:
                 stream = get_own_stream(key.domain, siblings[0].origin, key.aspect)
                 above = controller.durable_above.items()
                 levels = [at, *(a for a, held in above if held.get(stream, 0) >= siblings[0].sequence)]
-                told = words.values(controller.state, key, siblings)
-                controller.tell(f"{told}; durable at {', '.join(levels)}")
+                description = words.values(controller.state, key, siblings)
+                controller.tell(f"{description}; durable at {', '.join(levels)}")
 
     def conflicts(self, at: str) -> None:
         """`conflicts global`: shows the recorded conflicts, and which of them are open."""
@@ -285,8 +285,8 @@ class Commands:
         since_ms = above.now_ms - int(seconds.removesuffix("s")) * 1_000
         for stream in streams_in_subtree(above.state, name, name):
             end = above.state.streams[stream].index.last_before(since_ms)
-            ends[stream] = end, read_on(get_chain_hash(above.state, stream, end), above.read)
-        above.expel(name, ends)
+            ends[stream] = end, continue_fork_search(get_chain_hash(above.state, stream, end), above.read)
+        above.revoke_controller(name, ends)
 
     def forge(self, at: str, name: str) -> None:
         """`forge region-a zone-a1`: an intruder sends a controller a batch in the name of a child."""
@@ -302,7 +302,7 @@ class Commands:
 
     def discard(self, at: str) -> None:
         """`discard region-a`: a controller decides to discard the forged batch."""
-        decide(self._controllers[at], self._forged, controller_pb2.BATCH_DECISION_DISCARD)
+        write_batch_decision(self._controllers[at], self._forged, controller_pb2.BATCH_DECISION_DISCARD)
 
     # Backups, restarts and bundles.
 
@@ -330,7 +330,7 @@ class Commands:
         state = store.restored(fresh[1])
         for commit in controller.commits[offset:]:
             state.apply(commit.offset, commit)
-        assert contents(state) == contents(controller.state)
+        assert state_contents(state) == state_contents(controller.state)
         controller.state, controller.clock = state, HybridClock(state.clock)
         replayed = len(controller.commits) - offset
         controller.tell(f"has its state of offset {offset} back; commits replayed: {replayed}")
@@ -359,7 +359,7 @@ class Commands:
         for batch in batches:
             follower.classify(batch)
         if follower.missing:
-            missing = ", ".join(words.events(*each) for each in follower.missing.values())
+            missing = ", ".join(words.events(*entry) for entry in follower.missing.values())
             importer.tell(f"takes nothing, because events are missing: {missing}")
             return
         importer.submit(lambda proposal: [proposal.receive(at, batch) for batch in batches])

@@ -22,10 +22,10 @@ from federation.writes.placement import copy_late_writes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
-from tests.federation_fixture import MemoryController, read_on
 from tests.scenarios import words
 from tests.simulation.duties import write_caps, write_conflicts, write_drops, write_transfers
-from tests.unit.federation.session_wire import Side, exchange
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
+from tests.unit.federation.session_wire import SessionEnd, exchange_frames
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ class Controller(MemoryController):
             self._pending_audit.record_commit(self.last_applied)
         self.tell_records()
         if self.state.get_own_incarnation() > self.identity.incarnation:
-            self.go_on_after(self.identity.incarnation)
+            self.continue_after_incarnation(self.identity.incarnation)
         return value
 
     def tell_records(self) -> None:
@@ -149,7 +149,7 @@ class Controller(MemoryController):
             write_audit(proposal, record, domain=record.details["domain"])
 
 
-class End(Side):
+class End(SessionEnd):
     """One end of a link."""
 
     commits_a_reading = 1000
@@ -160,28 +160,28 @@ class End(Side):
         self._peer = peer
         self._link = f"{peer.label} -> {owner.label}"
         self._began_with = owner.state
-        self.carry_out(self.session.on_open(self.now_ms, self.clock))
+        self.execute_effects(self.session.on_open(self.now_ms, self.clock))
 
     def ingest(self, effect: Ingest) -> None:
         """Receives batches, and prints them."""
         self.owner.output.tell(self._link, f"batches {words.events_in(effect.batches)}")
         super().ingest(effect)
 
-    def must_begin_anew(self) -> bool:
+    def needs_new_session(self) -> bool:
         """Follows the result of comparing positions. Returns whether another session is needed."""
         found, peer = self.comparison, self.session.peer
         if found is not None and found.lost_incarnation:
             self.owner.tell(f"finds that {peer} has more of its events than its own log")
-            self.owner.go_on_after(found.lost_incarnation)
+            self.owner.continue_after_incarnation(found.lost_incarnation)
         elif found is not None and found.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
             self.owner.submit(lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset))
         elif found is not None:
             self.owner.tell(f"has {peer} drop its version of a stream")
-            said = sync_pb2.Truncate()
+            truncate_frame = sync_pb2.Truncate()
             for stream, last in found.peer_truncations.items():
-                said.streams.add(stream=stream_to_message(stream), sequence=last)
-            ends = read_on(plan_parent_truncations(self._peer.state, said), self._peer.read)
+                truncate_frame.streams.add(stream=stream_to_message(stream), sequence=last)
+            ends = continue_fork_search(plan_parent_truncations(self._peer.state, truncate_frame), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
         is_over = self.closed is not None or self._began_with is not self.owner.state
         return is_over or found is not None
@@ -191,7 +191,7 @@ Link = tuple[Controller, Controller]
 
 
 def connect(links: Sequence[Link]) -> None:
-    """Exchanges events between children and parents, until nobody has anything more to send."""
+    """Exchanges events between children and parents until all are in sync."""
     for _ in range(MAX_SESSIONS):
         if _hold_sessions(links):
             return
@@ -204,15 +204,15 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
     ends = [end for session in sessions for end in session]
     while any(end.outgoing for end in ends):
         for below, above in reversed(sessions):
-            exchange(below, above)
+            exchange_frames(below, above)
         for below, above in sessions:
             _pass_on_acknowledgements(below, above)
-        if any(end.must_begin_anew() for end in ends):
+        if any(end.needs_new_session() for end in ends):
             return False
         latest_ms = max(end.now_ms for end in ends)
         for controller in dict.fromkeys(end.owner for end in ends):
             controller.reconcile(latest_ms)
-        if any(end.must_begin_anew() for end in ends):
+        if any(end.needs_new_session() for end in ends):
             return False
         for end in ends:
             end.wake()
@@ -220,7 +220,7 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
 
 
 def _pass_on_acknowledgements(below: End, above: End) -> None:
-    """Tells a child what is durable above it. Its parent also passes on what is durable further up."""
+    """Sends a child its parent's acknowledgements, including those from further upstream."""
     held, state = below.owner.durable_above, below.owner.state
     for acknowledged in below.acknowledged:
         known = held.setdefault(acknowledged.domain, {})
@@ -230,4 +230,4 @@ def _pass_on_acknowledgements(below: End, above: End) -> None:
     for domain, positions in above.owner.durable_above.items():
         known = held.get(domain, {})
         news = {s: n for s, n in positions.items() if min(n, state.received(s)) > known.get(s, 0)}
-        above.carry_out(above.session.forward_upstream_ack(domain, news, above.now_ms))
+        above.execute_effects(above.session.forward_upstream_ack(domain, news, above.now_ms))

@@ -59,8 +59,7 @@ class Backups:
         self._world = fleet.world
         #: Number of restores of each controller.
         self._restores: Counter[str] = Counter()
-        #: How often a log replaced a version of a stream: controller, its number of restores until then, and last
-        #: chain hash.
+        #: Counts replaced stream versions by controller, number of earlier restores and last chain hash.
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: The children whose versions have replaced each of those.
         self._adopted_from: defaultdict[tuple[str, int, bytes], set[str]] = defaultdict(set)
@@ -73,7 +72,7 @@ class Backups:
         world, controllers = self._world, self._fleet.controllers
         for _ in range(world.between(1, MAX_RESTORES)):
             if self._last_planned is None or world.happens(0.3):
-                self._last_planned = world.chance.choice(controllers)
+                self._last_planned = world.rng.choice(controllers)
             site = [self._last_planned]
             while site[-1].parent is not None and world.happens(A_SITE):
                 site.append(controllers[site[-1].parent])
@@ -125,7 +124,7 @@ class Backups:
 
     def take(self, controller: Controller) -> Backup:
         """Takes a backup of a controller."""
-        newest = max(controller.replicas, key=lambda each: each.token)
+        newest = max(controller.replicas, key=lambda replica: replica.token)
         incarnation = newest.identity.incarnation if newest.alive else controller.incarnation
         if not is_valid_incarnation(incarnation):
             incarnation = controller.incarnation  # It is waiting for a key.
@@ -155,26 +154,26 @@ class Backups:
             place = controller.name, stream_from_message(batch.stream)
             self.held_before[place] = max(self.held_before[place], batch.signature.sequence)
         controller.log.restore(backup.log)
-        history.destroyed |= {(each, controller.name) for each in requests - controller.log.list_requests()}
+        history.destroyed |= {(request_id, controller.name) for request_id in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
         controller.oldest_signer = backup.signer
         history.forgetful.add(controller.name)
         self._restores[controller.name] += 1
         for replica in controller.replicas:
-            self._world.after(self._world.between(20, 400), replica.come_back)
+            self._world.after(self._world.between(20, 400), replica.come_online)
 
     def check_repair(self, controller: Controller, repair: event_pb2.LogRepair) -> None:
         """Checks I17 for a commit. Raises `InvariantViolated`."""
-        for each in repair.truncations:
-            if each.dropped_sequence == each.last_sequence:
+        for truncation in repair.truncations:
+            if truncation.dropped_sequence == truncation.last_sequence:
                 continue
-            version = (controller.name, self._restores[controller.name], each.dropped_hash)
+            version = (controller.name, self._restores[controller.name], truncation.dropped_hash)
             self._given_up[version] += 1
             if self._fleet.by_name[repair.peer].parent == controller.number:
                 self._adopted_from[version].add(repair.peer)
             ancestors = len(self._fleet.network.path(controller.number, 0))
             if self._given_up[version] > max(1, len(self._adopted_from[version])) + ancestors:
-                stream = stream_from_message(each.stream)
+                stream = stream_from_message(truncation.stream)
                 raise InvariantViolated(
                     "I17", f"{controller.name} gives up the same version of {stream} again and again"
                 )

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 def perform(replica: Replica, applied: AppliedCommit | None) -> None:
-    """Does what is due. `applied` is the change of the last commit, or None after an election."""
+    """Runs pending background work. `applied` is the last commit's change, or None after an election."""
     state = replica.state
     if applied is None or applied.authority_changed:
         _declare(replica)
@@ -120,7 +120,7 @@ def _copy_late_writes(proposal: Proposal) -> None:
         proposal.close()
 
 
-def look_at_clocks(replica: Replica) -> None:
+def check_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
     if replica.is_leader and find_pending_timestamp_caps(replica.state, replica.controller.domain, _latest_ms(replica)):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
@@ -130,8 +130,8 @@ def _latest_ms(replica: Replica) -> int | None:
     """Returns the latest time of this controller's clock and the clocks of connected ones, or None if none is
     connected.
     """
-    told = [at for end in replica.endpoints if (at := end.peer_clock_ms()) is not None]
-    return max(replica.controller.wall_ms(), *told) if told else None
+    peer_clocks_ms = [at for end in replica.endpoints if (at := end.peer_clock_ms()) is not None]
+    return max(replica.controller.wall_ms(), *peer_clocks_ms) if peer_clocks_ms else None
 
 
 def _ignore(value: Any, error: Exception | None) -> None:

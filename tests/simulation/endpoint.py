@@ -22,9 +22,9 @@ from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
-from tests.federation_fixture import read_on
 from tests.simulation.network import DOWN, UP, Connection
 from tests.simulation.world import InvariantViolated
+from tests.support.fakes.memory_controller import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica
@@ -39,14 +39,14 @@ SLOW_READ = 0.15
 #: Time that a packet takes on a slow link. Frames wait meanwhile, and overtake one another.
 PACKET_MS = 25
 
-#: Delay that a busy parent tells its child.
+#: The retry delay that a busy parent sends to its child.
 RETRY_AFTER_MS = 500
 
 #: Probability that a parent has too many replaying children.
 BUSY = 0.05
 
 
-class Crowd:
+class SessionLimiter:
     """Simulates a limit on replaying children, until the faults end."""
 
     def __init__(self, replica: Replica) -> None:
@@ -92,7 +92,7 @@ class Endpoint:
                 peers=peers,
                 keep_open=keep_open,
                 get_batch_size=lambda peer: batch_events,
-                replay_limit=Crowd(replica),
+                replay_limit=SessionLimiter(replica),
                 get_budget=replica.controller.get_budget if role is PeerRole.CHILD else None,
                 get_peer_path=lambda _: path,
             ),
@@ -153,7 +153,7 @@ class Endpoint:
             self._perform(self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message))
 
     def connection_lost(self) -> None:
-        """The process at this end died. The other end is told by the host, or finds out itself."""
+        """Handles a crash at this end. The peer either gets a connection reset or times out."""
         self._connection.cut(silently=self.replica.world.happens(0.3))
 
     # Effects.
@@ -255,7 +255,7 @@ class Endpoint:
         examined = [self._examine(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
-            return [receive_on_link(proposal, scope, each.batch, each) for each in examined]
+            return [receive_on_link(proposal, scope, verification.batch, verification) for verification in examined]
 
         def answer(results: list[ReceiveResult] | None, error: Exception | None) -> None:
             if not self.open:
@@ -290,8 +290,8 @@ class Endpoint:
         self.replica.submit(receive, answer)
 
     def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
-        """Returns whether a batch may be refused: a revocation has closed its stream, a thief has written to it,
-        or it arrives on a detour, under a key that is not known here yet.
+        """Returns whether a batch may be rejected: a revocation has closed its stream, a thief has written to it, or it
+        arrives on a detour, under a key that is not known here yet.
         """
         if stream in self.replica.controller.fleet.history.theft.streams:
             return True
@@ -323,7 +323,7 @@ class Endpoint:
         if self._comparing is None or not self.open:
             return
         try:
-            outcome = read_on(self._comparing, self._read_commit, answer)
+            outcome = continue_fork_search(self._comparing, self._read_commit, answer)
         except PeerError as error:
             self.close(f"the streams are to be compared again: {error}")
             return
@@ -366,17 +366,19 @@ class Endpoint:
     def _passed(self, frame: sync_pb2.Frame) -> None:
         state = self.replica.state
         if frame.HasField("find_fork"):
-            found = read_on(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
+            found = continue_fork_search(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
             self._perform([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_batch"):
-            shown = read_on(fork_search.answer_show_batch(state, frame.show_batch), self._read_commit)
+            shown = continue_fork_search(fork_search.answer_show_batch(state, frame.show_batch), self._read_commit)
             self._perform([Send(sync_pb2.Frame(batch_shown=shown))])
         elif frame.HasField("batch_shown"):
             self._compare(frame.batch_shown)
         elif frame.HasField("truncate"):
-            streams = read_on(fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit)
+            streams = continue_fork_search(
+                fork_search.plan_parent_truncations(state, frame.truncate), self._read_commit
+            )
             peer = self.session.peer
             self.replica.submit(lambda p: truncate(p, streams, peer), _ignore)
 
@@ -413,7 +415,7 @@ class Endpoint:
     def _clock(self) -> int:
         controller = self.replica.controller
         is_child = self.role is PeerRole.CHILD
-        return self.replica.clock.read(controller.told_ms() if is_child else controller.wall_ms())
+        return self.replica.clock.read(controller.advertised_ms() if is_child else controller.wall_ms())
 
 
 def _ignore(value: Any, error: Exception | None) -> None:

@@ -26,7 +26,7 @@ from tests.simulation.bundles import Courier, MemoryLedger
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import History
 from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
-from tests.simulation.moving import Moving
+from tests.simulation.moving import SiteMove
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
 from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
@@ -54,7 +54,7 @@ SLOW = 0.25
 #: Delay before a new connection. It is short, because faults last seconds here, not minutes.
 REDIAL = Backoff(initial_ms=40, maximum_ms=500)
 
-#: Interval at which sessions are told the time.
+#: The interval between session ticks.
 TICK_MS = 500
 
 #: The share of fleets with rollouts, and their maximum size. Such a fleet takes many times as long as another.
@@ -79,7 +79,7 @@ class Controller:
         self.name = name or f"c{number}"
         self.domain = f"d{number}"
         self.parent_domain = f"d{parent}" if parent is not None else ""
-        #: Its signing keys, the newest last. The log says which one is valid.
+        #: The signing keys, oldest first. The log determines which one is valid.
         self.signers = [signer_of(self.name)]
         #: The index of the oldest key that it still has. A new key replaces the earlier ones once it is in use.
         self.oldest_signer = 0
@@ -90,24 +90,26 @@ class Controller:
         #: The lowest incarnation under which it may write, as stored beside the log.
         self.incarnation = FIRST_INCARNATION
         world = fleet.world
-        chance = world.happens
+        probability = world.happens
         self.first_master = self.name
         above = parent
-        while above is not None and chance(0.45):
+        while above is not None and probability(0.45):
             self.first_master = f"c{above}"
             above = fleet.controllers[above].parent
         self.autonomy = authority_pb2.Autonomy(
-            can_operate_isolated=chance(0.8), can_modify_policies=chance(0.8), can_deploy_versions=chance(0.8)
+            can_operate_isolated=probability(0.8),
+            can_modify_policies=probability(0.8),
+            can_deploy_versions=probability(0.8),
         )
         #: The conflict strategy with which its domain is declared.
-        self.first_strategy = world.chance.choice(STRATEGIES)
-        self.keep_open = chance(0.8)
-        self.batch_events = 0 if chance(0.7) else world.between(1, 4)
-        self.read_commits = 64 if chance(0.7) else world.between(1, 4)
-        self.credit_bytes = 0 if chance(0.6) else world.between(1, 2000)
+        self.first_strategy = world.rng.choice(STRATEGIES)
+        self.keep_open = probability(0.8)
+        self.batch_events = 0 if probability(0.7) else world.between(1, 4)
+        self.read_commits = 64 if probability(0.7) else world.between(1, 4)
+        self.credit_bytes = 0 if probability(0.6) else world.between(1, 2000)
         self.dial_attempts = 0
         self.gaps = 0
-        #: True once its parent has refused it as retired. It calls on until the faults end.
+        #: True once the parent has rejected this controller as retired. It keeps dialing until the faults end.
         self.is_dismissed = False
         #: True if its host runs its successor now, or was rebuilt after a failed move.
         self.has_left = False
@@ -119,7 +121,7 @@ class Controller:
         self.frozen_at_ms: int | None = None
         self._dialling = False
         self._budgets: dict[str, ChildBudget] = {}
-        self.replicas = [Replica(self, n) for n in range(2 if chance(0.4) else 1)]
+        self.replicas = [Replica(self, n) for n in range(2 if probability(0.4) else 1)]
 
     def get_budget(self, child: str) -> ChildBudget:
         """Returns what a child may still send. The processes of a controller remember what is used."""
@@ -133,14 +135,16 @@ class Controller:
             return self.frozen_at_ms
         return self.fleet.world.wall_ms + self.skew_ms
 
-    def told_ms(self) -> int:
-        """Returns the time that it tells its children: its own, or that of its linked parent, if that is earlier."""
+    def advertised_ms(self) -> int:
+        """Returns the time sent to children: the earlier of this controller's time and its connected parent's."""
         parent_ms = self.leader.parent_ms() if self.leader is not None else None
         return self.wall_ms() if parent_ms is None else min(self.wall_ms(), parent_ms)
 
     def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        known = [each for each in self.signers[self.oldest_signer + 1 :] if state.keys.has_key(self.name, each.key_id)]
+        known = [
+            signer for signer in self.signers[self.oldest_signer + 1 :] if state.keys.has_key(self.name, signer.key_id)
+        ]
         for signer in reversed(known):
             if not check_signing_key(state, self.origin(state), self.domain, signer.key_id):
                 return signer
@@ -148,7 +152,7 @@ class Controller:
 
     def find_granted_key(self, state: FederationState) -> str:
         """Returns the ID of its newest key that is granted and not revoked in a state, or an empty string."""
-        for key_id in (each.key_id for each in reversed(self.signers)):
+        for key_id in (signer.key_id for signer in reversed(self.signers)):
             if state.keys.has_key(self.name, key_id) and not state.keys.is_revoked(
                 self.name, self.domain, key_id, state.authority
             ):
@@ -188,7 +192,7 @@ class Controller:
             return
         running = [r for r in self.replicas if r.alive and not r.paused]
         if running:
-            self.fleet.world.chance.choice(running).become_leader()
+            self.fleet.world.rng.choice(running).become_leader()
             self.dial_soon()
 
     def note_receipts(self, built: BuiltCommit) -> None:
@@ -241,7 +245,7 @@ class Controller:
             return
         self._dialling = True
         world = self.fleet.world
-        delay_ms = REDIAL.delay_ms(self.dial_attempts, world.chance.random())
+        delay_ms = REDIAL.delay_ms(self.dial_attempts, world.rng.random())
         if not self.keep_open and not self.fleet.healed:
             delay_ms += world.between(0, 600)
         self.dial_attempts += 1
@@ -309,7 +313,7 @@ class Fleet:
         self.controllers: list[Controller] = []
         for number, parent in enumerate(parents):
             self.controllers.append(Controller(self, number, parent if number else None))
-        self.contested = [world.chance.choice(self.controllers[1:]) for _ in range(world.between(1, MAX_CONTESTED))]
+        self.contested = [world.rng.choice(self.controllers[1:]) for _ in range(world.between(1, MAX_CONTESTED))]
         self.by_name = {c.name: c for c in self.controllers}
         self.controller_of_domain = {c.domain: c for c in self.controllers}
         links = {
@@ -324,7 +328,7 @@ class Fleet:
         #: The rollouts and their nodes; None if there are none.
         self.rollouts: Rollouts | None = None
         #: The move of a site; None if there is none.
-        self.moving: Moving | None = None
+        self.moving: SiteMove | None = None
         #: How many events a child may send. 0: no limit.
         self.child_events = 0
         #: The highest limit that an operator sets.
@@ -346,13 +350,13 @@ class Fleet:
 
     @property
     def children(self) -> list[Controller]:
-        """Returns the controllers that have a parent, and that it has not refused as retired."""
-        return [each for each in self.controllers[1:] if not each.is_dismissed]
+        """Returns the child controllers, except those that their parent has rejected as retired."""
+        return [controller for controller in self.controllers[1:] if not controller.is_dismissed]
 
     @property
     def members(self) -> list[Controller]:
         """The controllers that are not retired."""
-        return [each for each in self.controllers if not self.is_retired(each.domain)]
+        return [controller for controller in self.controllers if not self.is_retired(controller.domain)]
 
     def is_retired(self, domain: str) -> bool:
         """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired.
@@ -362,7 +366,7 @@ class Fleet:
         at = self.controller_of_domain.get(domain)
         if at is not None and at.is_abandoned:
             return True
-        root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
+        root = self.root.leader or max(self.root.replicas, key=lambda replica: replica.token)
         is_named = domain in root.state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
 
@@ -371,12 +375,12 @@ class Fleet:
         if stream not in self.history.theft.streams:
             return False
         owner = self.controller_of_domain[stream.domain]
-        first, second = (set(self.network.path(each.number, 0)) for each in (owner, holder))
+        first, second = (set(self.network.path(controller.number, 0)) for controller in (owner, holder))
         return not (first <= second or second <= first)
 
     def count_commits(self) -> int:
         """Returns the total length of all logs."""
-        return sum(len(each.log.commits) for each in self.controllers)
+        return sum(len(controller.log.commits) for controller in self.controllers)
 
     def open_air_gap(self, child: Controller) -> None:
         """Makes bundles the only link between a controller and its parent. Call it before `start`."""
@@ -385,7 +389,7 @@ class Fleet:
 
     def close_air_gaps(self) -> bool:
         """Connects all air-gapped controllers to the network. Returns False if there are none."""
-        children = [each for each in self.controllers if each.courier]
+        children = [controller for controller in self.controllers if controller.courier]
         for child in children:
             child.courier = None
             child.dial_soon()
@@ -409,9 +413,9 @@ class Fleet:
         for controller in self.controllers:
             self.world.after(self.world.between(0, 100), controller.elect)
         self.world.after(101, self._begin)
-        self.go_on()
+        self.enable_faults()
 
-    def go_on(self) -> None:
+    def enable_faults(self) -> None:
         """Faults may happen from now on."""
         self.healed = False
         self.world.after(TICK_MS, self._tick)
@@ -477,7 +481,7 @@ class Fleet:
             self.world.after(TICK_MS, self._tick)
 
     def tick(self) -> None:
-        """Tells all sessions that time has passed, and carries bundles."""
+        """Ticks all sessions, and transfers bundles."""
         for controller in self.controllers:
             if controller.courier is not None:
                 controller.courier.travel(TICK_MS // 2)
@@ -486,7 +490,7 @@ class Fleet:
             for replica in controller.replicas:
                 for endpoint in list(replica.endpoints):
                     replica.when_awake(endpoint.tick)
-                replica.when_awake(duties.look_at_clocks, replica)
+                replica.when_awake(duties.check_clocks, replica)
         if self.rollouts is not None:
             self.rollouts.tick()
 
@@ -501,7 +505,7 @@ def _random_tree(world: World) -> list[int]:
     """Returns the parent of each controller."""
     parents = [0]
     depths = [0]
-    for _ in range(1, world.chance.choice(SIZES)):
+    for _ in range(1, world.rng.choice(SIZES)):
         parent = world.between(0, len(parents) - 1)
         while depths[parent] >= MAX_DEPTH:
             parent = parents[parent]

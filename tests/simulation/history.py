@@ -24,7 +24,7 @@ from tests.simulation.world import InvariantViolated
 Place = tuple[StreamId, int]
 
 
-#: Ids that several controllers give to domains. See `tests.simulation.namesakes`.
+#: Ids that several controllers give to domains. See `tests.simulation.name_collisions`.
 SHARED_IDS = ("staging", "testing", "edge")
 
 #: The reason of every revocation that voids events which its author has received.
@@ -68,7 +68,7 @@ class Tenure(NamedTuple):
 
 
 @dataclass(slots=True)
-class Figures:
+class Statistics:
     """The numbers of a simulation."""
 
     events: int = 0
@@ -86,7 +86,7 @@ class Figures:
     #: Writes that a fork or a revocation has voided, and that a report names.
     dropped: int = 0
     full_logs: int = 0
-    #: Messages that told a child to wait, because it had reached its limit.
+    #: The number of throttling messages sent to children that had reached their limit.
     waits: int = 0
     removed: int = 0
     clashes: int = 0
@@ -105,9 +105,9 @@ class Figures:
     #: The number of fleets in which two fault kinds, in alphabetical order, both took effect.
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter, repr=False)
 
-    def add(self, other: Figures) -> None:
+    def add(self, other: Statistics) -> None:
         """Adds the numbers of another simulation."""
-        for name in Figures.__slots__:
+        for name in Statistics.__slots__:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
 
@@ -115,7 +115,7 @@ class Figures:
 class History:
     """All durable writes, the answers to clients, and the tenure under which writes were made."""
 
-    figures: Figures = field(default_factory=Figures)
+    figures: Statistics = field(default_factory=Statistics)
     digests: SeenDigests = field(default_factory=SeenDigests)
     theft: TheftRecord = field(default_factory=TheftRecord)
     writes: dict[Place, Write] = field(default_factory=dict)
@@ -178,11 +178,11 @@ class History:
                     continue
                 name = identify(stream.domain, write)
                 values = overlay.get(name.key) or state.siblings(name.key)
-                replaced = [each for each in values if covers(write.context, each.dot)]
-                overlay[name.key] = (*(each for each in values if each not in replaced), write)
+                replaced = [value for value in values if covers(write.context, value.dot)]
+                overlay[name.key] = (*(value for value in values if value not in replaced), write)
                 is_repeated = (name, get_execution(write)) in self.originals
                 if not (is_repeated and built.commit.repair.HasField("reappended")):
-                    self.replaced[name].update(identify(stream.domain, each) for each in replaced)
+                    self.replaced[name].update(identify(stream.domain, other_write) for other_write in replaced)
                 if write.aspect == "existence" and write.body().exists:
                     self._note_deletion_conflict(name, write, values)
                 if not is_repeated:
@@ -202,7 +202,7 @@ class History:
         if (
             write.hlc > limit
             and not write.event().HasField("moved_from")
-            and all(each.hlc != write.hlc for each in self.by_key[name.key])
+            and all(other_write.hlc != write.hlc for other_write in self.by_key[name.key])
         ):
             raise InvariantViolated("I7", f"{name} is stamped {write.hlc >> 16} ms, at {limit >> 16} ms")
         self.originals.add((name, get_execution(write)))
@@ -225,7 +225,7 @@ class History:
             self.executions[write.request_id].add(get_execution(write))
 
     def add_superseded(self, writes: Iterable[WriteId]) -> set[WriteId]:
-        """Returns some writes, together with all that they have replaced directly or indirectly."""
+        """Returns the given writes, plus all writes that they supersede directly or indirectly."""
         found = set(writes)
         pending = list(found)
         while pending:

@@ -8,8 +8,8 @@ from functools import partial
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Fleet
-from tests.simulation.intrigue import Intrigue
-from tests.simulation.namesakes import Namesakes
+from tests.simulation.key_faults import KeyFaults
+from tests.simulation.name_collisions import NameCollisions
 from tests.simulation.retention import Retention
 from tests.simulation.world import World
 
@@ -54,21 +54,21 @@ class Mix:
 
     def __init__(self, fleet: Fleet, kinds: Collection[str]) -> None:
         self.kinds = kinds
-        self.faults, self.clients, self.namesakes = Faults(fleet), Clients(fleet), Namesakes(fleet)
+        self.faults, self.clients, self.namesakes = Faults(fleet), Clients(fleet), NameCollisions(fleet)
         self._world = world = fleet.world
         world.trace(f"parents: {fleet.parents}; faults: {sorted(kinds)}")
         for child in fleet.controllers[1:] if "air-gap" in kinds else ():
             if world.happens(AIR_GAPPED_LINKS):
                 fleet.open_air_gap(child)
         retention_ms = world.between(50, 1_000) if "pruning" in kinds else FAULTY_MS
-        intrigue = Intrigue(fleet)
+        intrigue = KeyFaults(fleet)
         #: A fault kind, one of its steps, and the least and the most number of such steps.
         self._steps: list[tuple[str, Callable[[], None], int, int]] = [
             ("partition", self.faults.partition, 1, 4),
             ("partition", self.faults.cut, 0, 2),
             ("crash", self.faults.crash, 1, 2),
             ("pause", self.faults.pause, 1, 2),
-            ("clock", self.faults.bend_clock, 1, 3),
+            ("clock", self.faults.skew_clock, 1, 3),
             ("full-log", self.faults.fill_log, 1, 2),
             ("throttling", fleet.change_child_limit, 1, 4),
             ("transfer", self.clients.transfer, 1, MAX_TRANSFERS),

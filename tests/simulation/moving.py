@@ -61,7 +61,7 @@ def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
     ]
 
 
-class Moving:
+class SiteMove:
     """One move of one fleet, and what the controllers do about it."""
 
     def __init__(self, fleet: Fleet, source: Controller, parent: Controller) -> None:
@@ -79,7 +79,7 @@ class Moving:
         self._nodes: list[str] = []
         self._acknowledged: list[tuple[Key, Write]] = []
         self._intrusions: list[tuple[Key, Write]] = []
-        fleet.contested += [each for each in (self._source, self._parent) if each.number]
+        fleet.contested += [controller for controller in (self._source, self._parent) if controller.number]
 
     def plan(self, duration_ms: int) -> None:
         """Plans the order, and writes before, during and after it."""
@@ -131,9 +131,9 @@ class Moving:
             self._coordinator.leader.submit(draft, _ignore)
 
     def _write(self) -> None:
-        chance = self._world.chance
+        rng = self._world.rng
         writers = [self._source, *self._path(self._source)]
-        writer = chance.choice([*writers, self._successor] if self._successor else writers)
+        writer = rng.choice([*writers, self._successor] if self._successor else writers)
         if writer.leader is not None and not writer.has_left:
             writer.leader.submit(partial(self._draft, writer), self._note)
 
@@ -164,11 +164,11 @@ class Moving:
         ]
         records: dict[Any, Any]
         if world.happens(0.4):
-            subject, is_deleted = world.chance.choice(POLICIES), world.happens(0.2)
+            subject, is_deleted = world.rng.choice(POLICIES), world.happens(0.2)
             records = {} if is_deleted else {POLICY: policy_pb2.PolicySpec(version=version)}
             records[EXISTENCE] = records_pb2.Existence(exists=not is_deleted)
         elif here and world.happens(0.7):
-            subject = world.chance.choice(here)
+            subject = world.rng.choice(here)
             records = {DESIRED_STATE: node_pb2.DesiredState(target_version=version)}
             if writer.domain == domain and world.happens(0.5):
                 records = {ACTUAL_STATE: node_pb2.ActualState(reported_version=version)}
@@ -189,7 +189,7 @@ class Moving:
     # Controllers, as in `controller.features.moves`.
 
     def perform(self, replica: Replica) -> None:
-        """Does what is due about the move after a commit, or after an election."""
+        """Runs the move's pending steps after a commit or an election."""
         state, me = replica.state, replica.controller
         for move in get_known_moves(state):
             if me is self._coordinator and not is_recovering(state, replica.identity):
@@ -250,7 +250,7 @@ class Moving:
 
     def _has_lost_records(self) -> bool:
         """Returns whether the source or its old ancestors, which include the coordinator, may have lost events."""
-        return any(each.name in self._fleet.history.forgetful for each in self._path(self._source))
+        return any(controller.name in self._fleet.history.forgetful for controller in self._path(self._source))
 
     def _check_source_resumes(self, state: FederationState) -> None:
         source = self._source.domain
@@ -279,7 +279,7 @@ class Moving:
         known = get_known_moves(state)
         if self._is_ordered and not known and not self._has_lost_records():
             _fail(f"{self._coordinator.name} has forgotten the move")
-        remaining = [each for each in known if MovePhase(each.phase) != MovePhase.CANCELLED]
+        remaining = [move for move in known if MovePhase(move.phase) != MovePhase.CANCELLED]
         if not remaining:
             has_children = bool(state.authority.list_children(self._source.domain))
             if known and not (self._is_cancelled_by_user or has_children or history.faults & DISRUPTIVE):
@@ -296,7 +296,7 @@ class Moving:
             _fail(f"{move.source} is not retired")
         if move.open_writers:
             _fail(f"{', '.join(move.open_writers)} can still write for the successor")
-        above = {each.name for each in self._path(self._source)[1:]}
+        above = {controller.name for controller in self._path(self._source)[1:]}
         for stream, sequence in self._left_with.items() if above.isdisjoint(history.forgetful) else ():
             is_optional = self._has_lost_records() and (stream.lane is Lane.AUDIT or state.limit(stream))
             if state.received(stream) < sequence and not is_optional:
@@ -341,11 +341,11 @@ class Moving:
 
     def _copies(self, key: Key, value: Write) -> list[Write]:
         return [
-            each
-            for each in self._fleet.history.by_key.get(self._new(key), ())
-            if (origin := each.event().moved_from).domain
+            other_write
+            for other_write in self._fleet.history.by_key.get(self._new(key), ())
+            if (origin := other_write.event().moved_from).domain
             and (origin.dot.controller, origin.dot.incarnation, origin.dot.sequence) == (*value.origin, value.sequence)
-            and each.body() == value.body()
+            and other_write.body() == value.body()
         ]
 
     def _check_copies(self, key: Key, coordinator: FederationState, successor: FederationState) -> None:
@@ -359,8 +359,8 @@ class Moving:
                 ):
                     continue  # The write that replaced it was copied, and then lost or voided in the source.
                 if not any(
-                    not each.event().HasField("moved_from") or each.body() == value.body()
-                    for each in successor.siblings(new_key)
+                    not sibling.event().HasField("moved_from") or sibling.body() == value.body()
+                    for sibling in successor.siblings(new_key)
                 ) and not any(_has(successor, new_key, copy) for copy in copies):
                     _fail(f"the successor lacks {key} of {value.dot}")
             elif len(copies) != 1 or not _has(successor, new_key, copies[0]):
@@ -387,7 +387,7 @@ def _carry(subject: str, proposal: Proposal) -> None:
 
 
 def _has(state: FederationState, key: Key, write: Write) -> bool:
-    """Tells whether a write is a value of its key, or a write that has seen it is."""
+    """Returns whether a write, or a write that supersedes it, is a current value of its key."""
     return any(s.dot == write.dot or covers(s.context, write.dot) for s in state.siblings(key))
 
 

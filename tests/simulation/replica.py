@@ -23,13 +23,13 @@ from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
-from tests.federation_fixture import read_on
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.world import InvariantViolated
+from tests.support.fakes.memory_controller import continue_fork_search
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller
@@ -47,7 +47,7 @@ EXPECTED = frozenset({"STREAM_REVOKED", "BATCH_SIGNATURE_INVALID", "KEY_UNKNOWN"
 #: Delay before the next write to a full log.
 RETRY_MS = 100
 
-#: Maximum time for which a replica still believes in an expired lease.
+#: The maximum time that a replica takes to notice its expired lease.
 LEASE_NOTICE_MS = 400
 
 
@@ -63,7 +63,7 @@ class Decision:
     place: Place | None = None
 
 
-class NoRoom(Exception):
+class LogFull(Exception):
     """The log is full. Nothing was written."""
 
 
@@ -109,7 +109,7 @@ class Replica:
         self.world.after(delay_ms, self._wake_for, self._life, action, arguments)
 
     def when_awake(self, action: Callable[..., None], *arguments: Any) -> None:
-        """Does something now, or after a pause; never after a crash."""
+        """Runs an action now, or when the current pause ends. A crash discards the action."""
         self._wake_for(self._life if self.alive else -1, action, arguments)
 
     def _wake_for(self, life: int, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
@@ -164,7 +164,7 @@ class Replica:
             self.step_down()
 
     def become_leader(self) -> None:
-        """It was elected: it reads the whole log, and takes its clock from there."""
+        """Handles an election: reads the whole log, and restores the clock from it."""
         if self.is_leader:
             self.step_down()  # It was paused at the end of its last leadership, so its sessions have ended.
         self.token = self.controller.log.elect()
@@ -178,7 +178,7 @@ class Replica:
         duties.perform(self, None)
 
     def step_down(self) -> None:
-        """The log refused a write, because another replica is leader."""
+        """Gives up leadership after the log has fenced a write."""
         self.world.trace(f"{self.name} is fenced and steps down")
         self._lose_leadership()
         for endpoint in list(self.endpoints):
@@ -207,9 +207,9 @@ class Replica:
         restarts.
         """
         self.crash()
-        self.world.after(self.world.between(1, 50), self.come_back)
+        self.world.after(self.world.between(1, 50), self.come_online)
 
-    def come_back(self) -> None:
+    def come_online(self) -> None:
         """The process starts again, unless it is running."""
         if not self.alive:
             self.restart()
@@ -233,7 +233,7 @@ class Replica:
 
     def search(self, query: Generator[Any, Any, Any], reply: int | None = None) -> Any:
         """Serves the log reads of a query, until it ends or asks for something else."""
-        return read_on(query, lambda offset: self.commits(offset, 1)[0], reply)
+        return continue_fork_search(query, lambda offset: self.commits(offset, 1)[0], reply)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -332,13 +332,13 @@ class Replica:
         return Proposal(self.state, self.identity, self.clock, signer, controller.wall_ms(), self.parent_ms())
 
     def parent_ms(self) -> int | None:
-        """Returns the time that the parent tells, if it is linked.
+        """Returns the parent's reported time, if the parent is connected.
 
         A session cannot estimate it here, because time passes faster for sessions.
         """
         number = self.controller.parent
         linked = any(end.role is PeerRole.PARENT and end.peer_clock_ms() is not None for end in self.endpoints)
-        return self.controller.fleet.controllers[number].told_ms() if number is not None and linked else None
+        return self.controller.fleet.controllers[number].advertised_ms() if number is not None and linked else None
 
     def _reach_log(self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]) -> None:
         """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`
@@ -377,7 +377,7 @@ class Replica:
         self.in_flight = None
         for decide, answer in self._asked:
             if id(answer) in clients:
-                answer(None, NoRoom())
+                answer(None, LogFull())
             else:
                 self._waiting.append((decide, answer))
         if self._waiting and not self._gathering:

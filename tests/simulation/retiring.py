@@ -21,7 +21,7 @@ from tests.simulation.world import InvariantViolated
 PRINCIPAL = "user:closer"
 
 
-class Retiring:
+class Retirements:
     """The retirements of one fleet."""
 
     def __init__(self, fleet: Fleet) -> None:
@@ -29,9 +29,9 @@ class Retiring:
         self._world = fleet.world
 
     def retire(self) -> None:
-        """An operator retires a domain at each controller that believes to be the master-of-record of its parent."""
+        """Retires a domain at each controller that considers itself the master-of-record of the domain's parent."""
         fleet, world = self._fleet, self._world
-        child = world.chance.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
+        child = world.rng.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
         for above in self._above(child):
             if above.leader is not None:
                 above.leader.submit(partial(self._write, child), lambda value, error: None)
@@ -56,7 +56,7 @@ class Retiring:
                 state = _state(above)
                 if fleet.is_retired(child.domain) and not state.authority.get_path(child.domain):
                     break  # The retirement has cut off the domain's declaration.
-                is_retired = any(each.domain in state.retired_at for each in below)
+                is_retired = any(controller.domain in state.retired_at for controller in below)
                 if is_retired == (child.domain in state.authority.list_subtree(above.domain)):
                     _fail(f"{above.name} is wrong about {child.domain}; retired: {is_retired}")
                 below.append(above)

@@ -12,7 +12,7 @@ from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.network import DOWN, UP
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
 #: Time in which connected controllers get in sync, also over slow links.
@@ -40,12 +40,12 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     fleet.start()
     wait()
     write()
-    monday = [(each, backups.take(each)) for each in (region, zone)]
+    monday = [(controller, backups.take(controller)) for controller in (region, zone)]
     write()
     tuesday = backups.take(zone)
     cut(region)
-    for each, backup in monday:
-        backups.restore(each, backup)
+    for controller, backup in monday:
+        backups.restore(controller, backup)
     wait()
     write()
     cut(zone)
@@ -54,24 +54,24 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     fleet.network.clear(region.number)
     wait()
     Faults(fleet).heal()
-    come_to_rest(world, fleet)
+    quiesce(world, fleet)
     invariants.check(fleet)
     return fleet
 
 
-def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
+def reported_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     """Returns the events that the root knows as dropped."""
     assert fleet.root.leader is not None
     [record] = [
         siblings[0].body() for key, siblings in fleet.root.leader.state.table.items() if key.aspect == "dropped_events"
     ]
-    return [(each.subject, each.aspect) for each in record.events]
+    return [(event.subject, event.aspect) for event in record.events]
 
 
 def test_loss_is_reported() -> None:
     fleet = restore_twice()
     assert fleet.history.figures.dropped
-    assert ("nodes/n0", "actual_state") in told_at_root(fleet)
+    assert ("nodes/n0", "actual_state") in reported_at_root(fleet)
 
 
 def test_unreported_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,4 +83,4 @@ def test_unreported_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_record_is_corrected_when_the_writer_appends_its_events_again() -> None:
     fleet = restore_twice(holds_its_write=True)
     assert not fleet.history.figures.dropped
-    assert told_at_root(fleet) == []
+    assert reported_at_root(fleet) == []

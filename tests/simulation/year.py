@@ -26,12 +26,12 @@ from tests.simulation.backups import Backup
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Replica
 from tests.simulation.retention import Retention
-from tests.simulation.run import come_to_rest
+from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
 MONTHS, DAYS_A_MONTH = 12, 30
@@ -46,7 +46,7 @@ PARENTS = (0, 0, 1)
 #: Nodes of the zone. Each reports once a day.
 NODES = 6
 
-#: How long history is kept, as in `[history]` of a controller's configuration.
+#: The retention periods, as in the `[history]` section of a controller's configuration.
 REPORTS_DAYS, STATE_DAYS = 30, 90
 
 #: The month at whose end a backup is taken, and the day of the next month on which it is restored.
@@ -56,18 +56,18 @@ BACKUP_MONTH, RESTORED_ON_DAY = 7, 9
 #: would take three times as much by the end of the year.
 MAX_GROWTH = 2.5
 
-#: How wrong a clock is at most. Each is always wrong by the same time, except when all faults end.
+#: The maximum clock skew. Each clock's skew is constant until all faults end.
 MAX_SKEW_MS = 2_000
 
 #: Maximum number of events. A year needs a tenth of them.
 MAX_EVENTS = 500_000
 
 
-def play_year(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_year(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the year of one seed, and returns its numbers. Raises `InvariantViolated`."""
     gc.disable()
     try:
-        return Year(seed, verbose=verbose).play()
+        return Year(seed, verbose=verbose).run()
     finally:
         gc.enable()
 
@@ -89,7 +89,7 @@ class Year:
         #: Size of each controller's state at the end of the first quarter.
         self._sizes: dict[str, int] = {}
 
-    def play(self) -> Figures:
+    def run(self) -> Statistics:
         """Simulates the year, and returns its numbers. Raises `InvariantViolated`."""
         self._fleet.start()
         backup = None
@@ -97,7 +97,7 @@ class Year:
             self._live_through(backup)
             backup = self._backups.take(self._zone) if month == BACKUP_MONTH else None
             self._look_back(month)
-            self._fleet.go_on()
+            self._fleet.enable_faults()
         self._fleet.history.figures.events = self._world.events
         return self._fleet.history.figures
 
@@ -140,7 +140,7 @@ class Year:
     def _look_back(self, month: int) -> None:
         """Ends all faults, checks everything, and removes old events."""
         self._faults.heal()
-        come_to_rest(self._world, self._fleet)
+        quiesce(self._world, self._fleet)
         self._world.trace(f"month {month} is over")
         invariants.check(self._fleet)
         for controller in self._fleet.controllers:
@@ -199,22 +199,22 @@ def size_of(state: FederationState) -> int:
     names = vars(FederationState(state.controller, VERIFIER, ROOT.public_key))
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:
-        each = left.pop()
-        if id(each) in seen or isinstance(each, StreamIndex) or (isinstance(each, deque) and each.maxlen):
+        obj = left.pop()
+        if id(obj) in seen or isinstance(obj, StreamIndex) or (isinstance(obj, deque) and obj.maxlen):
             continue
-        seen.add(id(each))
-        if isinstance(each, Mapping):
-            left += [*each.keys(), *each.values()]
-        elif isinstance(each, (list, tuple, deque, Set)):
-            left += each
+        seen.add(id(obj))
+        if isinstance(obj, Mapping):
+            left += [*obj.keys(), *obj.values()]
+        elif isinstance(obj, (list, tuple, deque, Set)):
+            left += obj
         else:
-            left += _attributes(each)
+            left += _attributes(obj)
             continue
-        size += len(each)
+        size += len(obj)
     return size
 
 
-def _attributes(each: object) -> list[Any]:
-    slots = [name for kind in type(each).__mro__ for name in vars(kind).get("__slots__", ())]
-    values = [getattr(each, name) for name in slots if hasattr(each, name)]
-    return [*values, *getattr(each, "__dict__", {}).values()]
+def _attributes(obj: object) -> list[Any]:
+    slots = [name for kind in type(obj).__mro__ for name in vars(kind).get("__slots__", ())]
+    values = [getattr(obj, name) for name in slots if hasattr(obj, name)]
+    return [*values, *getattr(obj, "__dict__", {}).values()]

@@ -28,18 +28,18 @@ from federation.writes.receive import ReceiveResult
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
-from tests.examples import seeds
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER, signer_of
 from tests.simulation.mix import SHARES
-from tests.simulation.run import play
+from tests.simulation.run import simulate_fleet
+from tests.support.examples import seeds
 
 NOW_MS = 1_900_000_000_000
 
 
 class Observer:
-    """Takes batches in, one commit each; writes nothing of its own."""
+    """Receives one batch per commit, and never writes its own events."""
 
     def __init__(self, domain: str) -> None:
         self.state = FederationState("observer", VERIFIER, ROOT_KEY.public_key)
@@ -62,7 +62,7 @@ class AnyKey:
         return True
 
 
-def replayed(controller: Controller, commits: int | None = None) -> FederationState:
+def replay_log(controller: Controller, commits: int | None = None) -> FederationState:
     state = FederationState(controller.name, VERIFIER, ROOT_KEY.public_key)
     for data in controller.log.data[:commits]:
         commit = controller.parse(data)
@@ -77,7 +77,7 @@ def scope_of(parent: Controller, child: Controller, state: FederationState) -> L
 
 
 def by_link(parent: Controller, child: Controller) -> FederationState:
-    observer, state = Observer(child.domain), replayed(parent)
+    observer, state = Observer(child.domain), replay_log(parent)
     scope = scope_of(parent, child, state)
     for data in parent.log.data:
         for batch in parent.parse(data).batches:
@@ -89,23 +89,23 @@ def by_link(parent: Controller, child: Controller) -> FederationState:
     return observer.state
 
 
-def by_bundles(parent: Controller, child: Controller, chance: random.Random, directory: Path) -> FederationState:
-    """The parent exports some times in the course of its history, the last time at its end; nothing is acknowledged
-    but what an earlier file in the same hands held.
+def by_bundles(parent: Controller, child: Controller, rng: random.Random, directory: Path) -> FederationState:
+    """Exports several bundles during the parent's history, the last at its end. Only the events in the recipient's
+    earlier bundles count as acknowledged.
     """
     observer = Observer(child.domain)
     size = len(parent.log.data)
-    moments = sorted(chance.randint(0, size) for _ in range(3))
+    moments = sorted(rng.randint(0, size) for _ in range(3))
     files: list[bytes] = []
     held: dict[StreamId, int] = {}
     for moment in (*moments, size):
-        state = replayed(parent, moment)
-        batches = selected(parent, state, scope_of(parent, child, state), held, chance)
-        files += written(batches, directory, chance)
+        state = replay_log(parent, moment)
+        batches = select_for_bundle(parent, state, scope_of(parent, child, state), held, rng)
+        files += write_bundles(batches, directory, rng)
         for batch in batches:
             held[stream_from_message(batch.stream)] = batch.signature.sequence
-    carried = files + chance.choices(files, k=2)
-    chance.shuffle(carried)
+    carried = files + rng.choices(files, k=2)
+    rng.shuffle(carried)
     while carried:
         left = [data for data in carried if not taken_in(data, observer)]
         assert len(left) < len(carried), "what every file needs first is in none of them"
@@ -113,27 +113,27 @@ def by_bundles(parent: Controller, child: Controller, chance: random.Random, dir
     return observer.state
 
 
-def selected(
-    parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], chance: random.Random
+def select_for_bundle(
+    parent: Controller, state: FederationState, scope: LinkScope, held: dict[StreamId, int], rng: random.Random
 ) -> list[event_pb2.EventBatch]:
     selection = BundleSelection(state, scope.is_sent, held)
     batches: list[event_pb2.EventBatch] = []
     while (reading := selection.next_read()) is not None:
         at = reading.first_offset
-        some = parent.log.data[at : at + chance.randint(1, 8)]
+        some = parent.log.data[at : at + rng.randint(1, 8)]
         selection.add_commits(reading, [parent.parse(data) for data in some])
         batches += selection.batches()
     return batches
 
 
-def written(batches: Sequence[event_pb2.EventBatch], directory: Path, chance: random.Random) -> list[bytes]:
+def write_bundles(batches: Sequence[event_pb2.EventBatch], directory: Path, rng: random.Random) -> list[bytes]:
     """Real files, each of some consecutive batches."""
     files: list[bytes] = []
     rest = list(batches)
     while rest or not files:
-        count = chance.randint(1, max(1, len(rest)))
+        count = rng.randint(1, max(1, len(rest)))
         some, rest = rest[:count], rest[count:]
-        head = bundle_pb2.Manifest(set_id=f"{chance.getrandbits(128):032x}", exporter="parent")
+        head = bundle_pb2.Manifest(set_id=f"{rng.getrandbits(128):032x}", exporter="parent")
         head.create_time.FromMilliseconds(NOW_MS)
         head.expire_time.FromMilliseconds(NOW_MS + 1)
         writer = BundleWriter(directory, head, signer_of("parent"))
@@ -146,7 +146,7 @@ def written(batches: Sequence[event_pb2.EventBatch], directory: Path, chance: ra
 
 
 def taken_in(data: bytes, observer: Observer) -> bool:
-    """Takes a file in, unless something before it is missing."""
+    """Imports a bundle, unless earlier events are missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
     follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
     policy_statuses = [follower.classify(batch) for content in reader.contents() for batch in content.batches]
@@ -160,11 +160,11 @@ def taken_in(data: bytes, observer: Observer) -> bool:
 
 
 def left_behind(state: FederationState) -> dict[str, Any]:
-    """What a state holds, but for offsets in a log of its own."""
+    """Returns a state's contents without local log offsets."""
     return {
         "streams": {
-            stream: (held.received, held.applied, held.chain_hash, held.waiting_reason)
-            for stream, held in state.streams.items()
+            stream: (stream_state.received, stream_state.applied, stream_state.chain_hash, stream_state.waiting_reason)
+            for stream, stream_state in state.streams.items()
         },
         "subjects": {
             (domain, subject): compute_resource_etag(
@@ -178,15 +178,15 @@ def left_behind(state: FederationState) -> dict[str, Any]:
     }
 
 
-def compared(fleet: Fleet, chance: random.Random, directory: Path) -> int:
+def compare_bundle_with_stream(fleet: Fleet, rng: random.Random, directory: Path) -> int:
     """Compares both ways for some children of a fleet; how many there were."""
     children = [c for c in fleet.controllers if c.parent is not None]
-    for child in chance.sample(children, min(2, len(children))):
+    for child in rng.sample(children, min(2, len(children))):
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
         linked = left_behind(by_link(parent, child))
         assert linked["streams"]
-        assert left_behind(by_bundles(parent, child, chance, directory)) == linked
+        assert left_behind(by_bundles(parent, child, rng, directory)) == linked
     return len(children)
 
 
@@ -197,12 +197,12 @@ def play_append_only(seed: int, monkeypatch: pytest.MonkeyPatch) -> Fleet:
     """
     for kind in ("restore", "rollback", "revocation", "void-since", "retirement", "move"):
         monkeypatch.setitem(SHARES, kind, 0.0)
-    return play(seed)
+    return simulate_fleet(seed)
 
 
 @seeds(5, thorough=20)
 def test_bundles_and_links_produce_the_same_state(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert compared(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
+    assert compare_bundle_with_stream(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -230,4 +230,4 @@ def test_the_comparison_finds_a_planted_bug(
 
         monkeypatch.setattr(BundleSelection, "__init__", cut_short)
     with pytest.raises(AssertionError):
-        compared(play_append_only(0, monkeypatch), random.Random(0), tmp_path)
+        compare_bundle_with_stream(play_append_only(0, monkeypatch), random.Random(0), tmp_path)

@@ -30,19 +30,19 @@ def public_functions(scope: ast.Module | ast.ClassDef) -> Iterator[Function]:
                 yield node
 
 
-def raised(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
+def raised_names(node: ast.AST, factories: Mapping[str, str]) -> Iterator[str]:
     """Yields the names in the `raise` statements of a node's own code, except those that this code catches."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, Function | ast.ClassDef):
             continue
-        caught = ""
+        rejection = ""
         if isinstance(node, ast.Try) and child in node.body:
-            caught = " ".join(ast.unparse(each.type) for each in node.handlers if each.type)
-        names = list(raised(child, factories))
+            rejection = " ".join(ast.unparse(handler.type) for handler in node.handlers if handler.type)
+        names = list(raised_names(child, factories))
         if isinstance(child, ast.Raise) and child.exc is not None:
             name = ast.unparse(child.exc).partition("(")[0].rpartition(".")[2]
             names.append(factories.get(name, name))
-        yield from (name for name in names if name not in re.findall(r"\w+", caught))
+        yield from (name for name in names if name not in re.findall(r"\w+", rejection))
 
 
 def is_named(error: str, docstring: str, bases: Mapping[str, str]) -> bool:
@@ -66,7 +66,7 @@ def unnamed_errors(module: ast.Module, bases: Mapping[str, str]) -> Iterator[tup
     }
     for function in public_functions(module):
         docstring = ast.get_docstring(function) or ""
-        for name in sorted(set(raised(function, factories)) - PROGRAMMING_ERRORS):
+        for name in sorted(set(raised_names(function, factories)) - PROGRAMMING_ERRORS):
             is_class = name[0].isupper() and name != "Exception"
             if not (is_named(name, docstring, bases) if is_class else "raises" in docstring.lower()):
                 yield function, name

@@ -95,14 +95,14 @@ class Deployment(BenchmarkFederation):
 
     @contextmanager
     def stub(self, domain: str, replica: int = 1) -> Iterator[Stub]:
-        """Gives the operator a connection to a replica."""
+        """Connects to a replica as the operator."""
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
         tls = self.client_tls(domain, OPERATOR)
         with open_blocking_channel(self.address(domain, replica), options, tls) as channel:
             yield Stub(channel)
 
     def call(self, domain: str, request: Message, replica: int = 1) -> Any:
-        """Makes the call that takes this request, on a new connection. Raises `grpc.RpcError`."""
+        """Calls the method for this request type on a new connection. Raises `grpc.RpcError`."""
         with self.stub(domain, replica) as stub:
             method = getattr(stub, request.DESCRIPTOR.name.removesuffix("Request"))
             return method(request, timeout=CALL_TIMEOUT_S)
@@ -124,10 +124,12 @@ def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[f
     """Waits, and returns the share of a core that each process has used meanwhile."""
     before_s = [cpu_s(process) for process in processes]
     time.sleep(duration_s)
-    return [(cpu_s(each) - s) / duration_s for each, s in zip(processes, before_s, strict=True)]
+    return [(cpu_s(process) - s) / duration_s for process, s in zip(processes, before_s, strict=True)]
 
 
-def settle(processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float) -> bool:
+def wait_until_idle(
+    processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float
+) -> bool:
     """Waits until the background work of processes has paused for `look_s`. Returns whether that was in time."""
     end_s = time.monotonic() + limit_s
     while time.monotonic() < end_s:
@@ -138,7 +140,9 @@ def settle(processes: Sequence[RunningProcess], idle_cores: Sequence[float], loo
 
 
 @contextmanager
-def deployed(plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()) -> Iterator[Deployment]:
+def create_deployment(
+    plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()
+) -> Iterator[Deployment]:
     """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
     core of the measured controller, and may have as many connections as the system allows.
 

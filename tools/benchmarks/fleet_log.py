@@ -124,7 +124,7 @@ class FleetLogWriter:
         self._state.apply(built.commit.offset, built.commit, built.prepared)
 
 
-def give_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeRecords]) -> int:
+def append_fleet(federation: LocalFederation, domain: str, nodes: Iterator[NodeRecords]) -> int:
     """Stops a running controller, and appends a fleet to its SQLite log. Returns the number of events."""
     federation.processes[f"{domain}/r1"].stop()
     config = load_config(federation.config_path(domain))
@@ -150,7 +150,7 @@ async def write_fleet_log(
         await writer.declare_policies()
         declared = set[str]()
         while batch := list(islice(nodes, NODES_A_COMMIT)):
-            for zone in dict.fromkeys(each.zone for each in batch):
+            for zone in dict.fromkeys(node_facts.zone for node_facts in batch):
                 region = region_of(zone)
                 for domain, parent in ((region, identity.domain), (zone, region)):
                     if domain not in declared:

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from souverix.trust.documents import sha256_digest
 from souverix.trust.identity import Kind
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import RUNS, line, rounded, say
+from tools.benchmarks.report import RUNS, print_progress, rounded, to_json_line
 from tools.benchmarks.resident import cost
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -54,7 +54,7 @@ UPDATE_TIMEOUT_S = 300.0
 _ROOT, _ZONE, _NODE = "global", "edge-zone-a1", "n0"
 _OCI = "application/vnd.oci.image"
 
-#: Stands for a container runtime, which is not what is measured. The updating process has checked the content.
+#: Replaces a container runtime, which is not being measured. The updater service has verified the content.
 _UPDATER = """#!/bin/sh
 set -eu
 case $1 in
@@ -67,7 +67,7 @@ esac
 """
 
 
-class Site:
+class ReleaseSite:
     """A zone below a root, with mutual TLS."""
 
     def __init__(self, federation: LocalFederation, link: LinkProxy, directory: Path) -> None:
@@ -75,7 +75,7 @@ class Site:
 
     @property
     def uplink_bytes(self) -> int:
-        """What the zone's uplink has carried so far."""
+        """The bytes transferred over the zone's uplink so far."""
         return self._link.request_bytes + self._link.reply_bytes
 
     def ctl(self, *arguments: object) -> str:
@@ -136,14 +136,14 @@ class Site:
         def has_succeeded(agent: Path) -> bool:
             file = agent / "components" / component / "record.json"
             history = json.loads(file.read_bytes())["history"] if file.exists() else []
-            ended = [(each["target"]["version"], each["state"]) for each in history]
+            ended = [(entry["target"]["version"], entry["state"]) for entry in history]
             return (version, "SUCCEEDED") in ended
 
         wait_until(lambda: all(map(has_succeeded, agents)), target, UPDATE_TIMEOUT_S)
 
 
 @contextmanager
-def _site() -> Iterator[Site]:
+def _site() -> Iterator[ReleaseSite]:
     plans = [DomainPlan(_ROOT, kind="global", level="global", log="sqlite"), DomainPlan(_ZONE, _ROOT, log="sqlite")]
     with tempfile.TemporaryDirectory(prefix="souverix-next-release-") as scratch:
         federation = BenchmarkFederation(Path(scratch) / "federation", plans, setup=Setup.OFFLINE_CA)
@@ -151,7 +151,7 @@ def _site() -> Iterator[Site]:
             federation.parent_addresses[federation.plan(_ZONE).controller] = [link.endpoint]
             with federation:
                 federation.start_all()
-                site = Site(federation, link, Path(scratch))
+                site = ReleaseSite(federation, link, Path(scratch))
                 site.ctl("set", "domain", _ROOT, "--drift-correction", "correct", "--yes")
                 site.ctl("create", "policy", f"{_ROOT}/releases", "--yes")
                 yield site
@@ -166,13 +166,13 @@ def uplink() -> dict[str, float]:
             layers.append([_package(name, version, site.directory) for version in versions])
             for version, content in zip(versions, layers[-1], strict=True):
                 site.publish(name, version, content)
-        compressed = {each: gzip.compress(each, 6, mtime=0) for pair in layers for each in pair}
+        compressed = {layer: gzip.compress(layer, 6, mtime=0) for pair in layers for layer in pair}
         old = [first for first, _ in layers]
         images = {"1": old, "2": [*old[:-1], layers[-1][1]]}
         for version, parts in images.items():
-            site.publish_image(version, _layout({each: compressed[each] for each in parts}))
+            site.publish_image(version, _layout({part: compressed[part] for part in parts}))
         sizes = [len(compressed[new]) for _, new in layers]
-        sizes.append(sum(len(compressed[each]) for each in images["2"]))
+        sizes.append(sum(len(compressed[image]) for image in images["2"]))
 
         updater = site.directory / "updater"
         updater.write_text(_UPDATER)
@@ -185,7 +185,7 @@ def uplink() -> dict[str, float]:
             site.update(name, second)
             figures[f"{name}_uplink_bytes"] = carried_bytes = site.uplink_bytes - before_bytes
             figures[f"{name}_gzip_bytes"] = gzip_bytes
-            say(f"{name} {second}: {carried_bytes} bytes on the uplink, {gzip_bytes} in gzip")
+            print_progress(f"{name} {second}: {carried_bytes} bytes on the uplink, {gzip_bytes} in gzip")
     carried_bytes = sum(int(figures[f"{name}_uplink_bytes"]) for name in releases)
     return figures | {"uplink_to_gzip": rounded(carried_bytes / sum(sizes))}
 
@@ -246,7 +246,9 @@ def _package(name: str, version: str, directory: Path) -> bytes:
     )
     [file] = directory.glob(f"{name}-{version}-*.whl")
     with zipfile.ZipFile(file) as wheel:
-        return _tar({each: wheel.read(each) for each in wheel.namelist() if not each.endswith("/")})
+        return _tar(
+            {other_name: wheel.read(other_name) for other_name in wheel.namelist() if not other_name.endswith("/")}
+        )
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:
@@ -276,7 +278,7 @@ def _layout(layers: Mapping[bytes, bytes]) -> dict[str, bytes]:
         "schemaVersion": 2,
         "mediaType": f"{_OCI}.manifest.v1+json",
         "config": blob("config.v1+json", config),
-        "layers": [blob("layer.v1.tar+gzip", each) for each in layers.values()],
+        "layers": [blob("layer.v1.tar+gzip", layer) for layer in layers.values()],
     }
     tag = {"annotations": {"org.opencontainers.image.ref.name": "latest"}}
     index = {"schemaVersion": 2, "manifests": [blob("manifest.v1+json", manifest) | tag]}
@@ -286,4 +288,4 @@ def _layout(layers: Mapping[bytes, bytes]) -> dict[str, bytes]:
 if __name__ == "__main__":
     _PARTS = {"uplink": uplink, "memory": memory}
     for _part in sys.argv[1:] or _PARTS:
-        print(line(_PARTS[_part]()), flush=True)
+        print(to_json_line(_PARTS[_part]()), flush=True)

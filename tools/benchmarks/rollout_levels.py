@@ -22,8 +22,15 @@ from typing import Any
 from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tools.benchmarks.client import BATCH_ITEMS, check_batches
-from tools.benchmarks.deployment import CALL_TIMEOUT_S, Deployment, cpu_s, deployed, settle, used_cores
-from tools.benchmarks.report import run_from_command_line, say, single_run
+from tools.benchmarks.deployment import (
+    CALL_TIMEOUT_S,
+    Deployment,
+    cpu_s,
+    create_deployment,
+    used_cores,
+    wait_until_idle,
+)
+from tools.benchmarks.report import print_progress, run_from_command_line, single_run
 from tools.lab.layout import DomainPlan
 
 NODES = 1_000
@@ -60,11 +67,11 @@ Figures = dict[str, float]
 def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
     """Returns for each part the milliseconds of CPU time and the events a node, and the seconds that it took."""
     figures: Figures = {}
-    with deployed(PLANS) as deployment:
+    with create_deployment(PLANS) as deployment:
         deployment.start_all()
         tree = _Tree(deployment, nodes // len(ZONES))
         for part in parts:
-            say(f"rollout-levels: {part}; the processes are {tree.pids}")
+            print_progress(f"rollout-levels: {part}; the processes are {tree.pids}")
             figures |= {f"{part}_{name}": value for name, value in tree.roll_out(part).items()}
         figures["idle_cores"] = sum(tree.idle_cores)
     return single_run("rollout-levels", next(iter(figures)), figures)
@@ -76,7 +83,7 @@ class _Tree:
     def __init__(self, deployment: Deployment, nodes_a_zone: int) -> None:
         self._deployment, self._nodes = deployment, nodes_a_zone * len(ZONES)
         self._controllers = [deployment.controller(plan.domain) for plan in PLANS]
-        self.pids = {each.name: each.pid for each in self._controllers}
+        self.pids = {controller.name: controller.pid for controller in self._controllers}
         deployment.call(
             ROOT, policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="app", spec={"display_name": "app"})
         )
@@ -96,7 +103,7 @@ class _Tree:
         configuration = policy.spec.components["app"].configuration
         configuration.update({"upstreams": [f"{name}.example:5060"], "limit": 400})
         events = self._events()
-        began_s, before_s = time.monotonic(), [cpu_s(each) for each in self._controllers]
+        began_s, before_s = time.monotonic(), [cpu_s(controller) for controller in self._controllers]
         with self._deployment.stub(ROOT) as root:
             root.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy), timeout=CALL_TIMEOUT_S)
             request = rollout_pb2.GetRolloutRequest(name=POLICY)
@@ -107,8 +114,8 @@ class _Tree:
         self._settle(self.idle_cores)
         took_s = time.monotonic() - began_s
         used_ms = {
-            plan.domain: (cpu_s(each) - s - idle * took_s) * 1000 / self._nodes
-            for plan, each, s, idle in zip(PLANS, self._controllers, before_s, self.idle_cores, strict=True)
+            plan.domain: (cpu_s(process) - s - idle * took_s) * 1000 / self._nodes
+            for plan, process, s, idle in zip(PLANS, self._controllers, before_s, self.idle_cores, strict=True)
         }
         events = self._events() - events
         digest = compute_configuration_hash(configuration)
@@ -130,22 +137,22 @@ class _Tree:
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
         for at in range(0, count, BATCH_ITEMS):
             batch = ids[at : at + BATCH_ITEMS]
-            items = (node_pb2.CreateNodeRequest(node_id=each, spec=spec) for each in batch)
+            items = (node_pb2.CreateNodeRequest(node_id=node, spec=spec) for node in batch)
             reply = self._deployment.call(zone, node_pb2.BatchCreateNodesRequest(items=items))
             check_batches([reply.SerializeToString()])
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         end_s = time.monotonic() + LIMIT_S
         while not condition():
-            for each in self._deployment.processes.values():
-                if each.process.poll() is not None:
-                    raise RuntimeError(f"{each.name} has ended during {what}")
+            for process in self._deployment.processes.values():
+                if process.process.poll() is not None:
+                    raise RuntimeError(f"{process.name} has ended during {what}")
             if time.monotonic() > end_s:
                 raise TimeoutError(f"{what} needed more than {LIMIT_S:g} s")
             time.sleep(ASK_S)
 
     def _settle(self, idle_cores: Sequence[float]) -> None:
-        if not settle(self._controllers, idle_cores, SETTLED_S, LIMIT_S):
+        if not wait_until_idle(self._controllers, idle_cores, SETTLED_S, LIMIT_S):
             raise TimeoutError(f"the background work needed more than {LIMIT_S:g} s")
 
     def _count(self, matching: str) -> int:

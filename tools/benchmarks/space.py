@@ -34,7 +34,7 @@ from souverix.node.storage.statedir import Database, open_in_memory
 from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
-from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.report import build_report, print_progress, rounded
 from tools.benchmarks.workload import actual_state
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -83,7 +83,7 @@ class Node(SyntheticHost):
         self._state.ClearField("runtime")
         self._state.ClearField("report_time")
         self.name, self.sessions = name, 0
-        #: What each look found, as an event.
+        #: The result of each inspection, as an event.
         self.found: list[bytes] = []
         self.agent = Agent(
             Settings(node=name, controllers=(address,), report_interval_s=86_400.0),
@@ -100,7 +100,7 @@ class Node(SyntheticHost):
         return node_pb2.RuntimeState(uptime=duration((self._date.now_us - self._started_us) / US_PER_S))
 
     def look(self) -> None:
-        """Looks at the host once. Now and then, there is something new."""
+        """Inspects the host once, and occasionally finds a change."""
         self.sessions += self._chance.random() < LOOK_S / CHANGE_S
         self.agent.report()
 
@@ -154,12 +154,12 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
     looks = [event for node in nodes for event in node.found]
     await put_rate(bare, looks, 64)
     plain = await _stored_bytes(bare, b"put/", prefix_end(b"put/"), len(looks))
-    say(f"space: {len(looks)} looks found {changes} changes, and made {reports} reports")
+    print_progress(f"space: {len(looks)} looks found {changes} changes, and made {reports} reports")
 
     def gb_a_year(size_bytes: int) -> float:
         return size_bytes * (NODES / SIMULATED_NODES) * (YEAR_S / lasted_s) / 1e9
 
-    return report(
+    return build_report(
         "space",
         "GB a year",
         [gb_a_year(sizes[0])],
@@ -183,7 +183,7 @@ async def _running(nodes: Sequence[Node]) -> AsyncIterator[None]:
 
 
 async def _live_a_day(nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int) -> int:
-    """Lets a day pass, or less if the number of the last report reaches `most`. Returns the simulated seconds."""
+    """Simulates a day, or stops early at report number `most`. Returns the simulated seconds."""
     for number in range(SIMULATED_S // LOOK_S):
         if _numbered(database) >= most:
             return number * LOOK_S
@@ -206,8 +206,8 @@ async def _are_active(region: Stub, nodes: Sequence[Node]) -> bool:
 
 
 async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
-    told = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
-    return told == {node.name: str(node.sessions) for node in nodes}
+    sessions = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
+    return sessions == {node.name: str(node.sessions) for node in nodes}
 
 
 async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
@@ -238,7 +238,7 @@ async def _stored_bytes(endpoint: str, first: bytes, end: bytes, count: int) -> 
     size = found = 0
     async with Etcd(EtcdAccess([endpoint])) as etcd:
         while page := (await etcd.range(first, end, limit=PAGE)).kvs:
-            size += sum(len(each.key) + len(each.value) for each in page)
+            size += sum(len(entry.key) + len(entry.value) for entry in page)
             found += len(page)
             first = page[-1].key + b"\0"
     if found != count:

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from tools.benchmarks.catchup import EVENTS, CatchUp, catch_up
-from tools.benchmarks.cut_off_zone import cut_off, plans, start_zone
 from tools.benchmarks.deployment import BenchmarkFederation
-from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.partitioned_zone import plans, prepare_partitioned_zone, start_zone
+from tools.benchmarks.report import RUNS, build_report, print_progress, rounded
 from tools.benchmarks.zone_log import ZoneLogWriter
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
@@ -29,24 +29,24 @@ def run() -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path, ExitStack() as stack:
         one = BenchmarkFederation(Path(path) / "verified", plans("manual"), setup=Setup.OFFLINE_CA)
         other = BenchmarkFederation(Path(path) / "plain", plans("manual"), setup=Setup.PLAINTEXT)
-        made = [(each, _made(stack.enter_context(each))) for each in (one, other)]
+        made = [(federation, _made(stack.enter_context(federation))) for federation in (one, other)]
         for _ in range(RUNS):
             for (federation, written), runs in zip(made, (verified, plain), strict=True):
                 runs.append(catch_up(federation, written))
-            say(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
-    return report(
+            print_progress(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
+    return build_report(
         "verified-catchup",
         "events/s",
-        [each.events_per_s for each in verified],
-        {"the same in plaintext, without roles": [each.events_per_s for each in plain]},
-        baseline_runs=[round(each.events_per_s) for each in plain],
-        region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in verified)),
+        [result.events_per_s for result in verified],
+        {"the same in plaintext, without roles": [result.events_per_s for result in plain]},
+        baseline_runs=[round(result.events_per_s) for result in plain],
+        region_cpu_us=rounded(statistics.median(result.region_cpu_us for result in verified)),
         events=EVENTS,
     )
 
 
 def _made(federation: LocalFederation) -> ZoneLogWriter:
     """Creates a disconnected zone with its log."""
-    written = cut_off(federation, EVENTS)
+    written = prepare_partitioned_zone(federation, EVENTS)
     start_zone(federation)
     return written

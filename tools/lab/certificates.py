@@ -1,4 +1,4 @@
-"""The certificates of a local federation: a root, an authority for each domain, and leaves for all processes.
+"""The certificates of a local federation: a root CA, a CA for each domain, and leaves for all processes.
 
 The directories have the layout of `souverixctl pki`. The root's private key is kept in memory only.
 """
@@ -23,7 +23,7 @@ TRUST_DOMAIN = "souverix.local"
 ON_LOOPBACK = ServerNames(ip=("127.0.0.1",))
 
 
-#: Age of the authorities, so that expired leaves can be issued.
+#: The CAs are backdated by this much, so that they can issue expired leaves.
 AGE = timedelta(days=180)
 
 
@@ -52,11 +52,11 @@ class LocalCertificates:
         write_file(self.authority_file(domain), known, private=False)
 
     def authority(self, domain: str) -> Path:
-        """Directory of a domain's authority, for `souverixctl pki issue --ca-dir`."""
+        """Returns a domain's CA directory, for `souverixctl pki issue --ca-dir`."""
         return self._directory / f"ca-{domain}"
 
     def issuer(self, domain: str) -> IssuingCa:
-        """The authority of a domain, for certificates that need no files."""
+        """Returns a domain's CA, for issuing certificates in memory."""
         return self._authorities[domain]
 
     @property
@@ -65,18 +65,18 @@ class LocalCertificates:
         return fingerprint(self.root.certificate)
 
     def authority_file(self, domain: str) -> Path:
-        """File with the certificates of a domain's authority, for the configuration of its parent.
+        """Returns a domain's CA certificate file, for its parent's configuration.
 
         At the root, it is for the configuration of the domain's own controller.
         """
         return self._directory / f"known-{domain}.pem"
 
     def leaf_path(self, domain: str, kind: Kind, name: str) -> Path:
-        """Directory for the certificate of a member of a domain. It need not exist."""
+        """Returns a domain member's certificate directory, which need not exist."""
         return self._directory / f"{kind}-{domain}-{name}"
 
     def leaf(self, domain: str, kind: Kind, name: str) -> Path:
-        """Directory with the certificate of a member of a domain. It is issued on the first call."""
+        """Returns a domain member's certificate directory. The first call issues the certificate."""
         directory = self.leaf_path(domain, kind, name)
         if not directory.exists():
             self.issue(domain, kind, name)
@@ -111,7 +111,7 @@ class LocalCertificates:
 
 
 def _founded(root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, IssuingCa]:
-    """Makes an authority for each domain."""
+    """Creates a CA for each domain."""
     authorities: dict[str, IssuingCa] = {}
     for domain, parent in domains:
         above = authorities[parent] if parent else root

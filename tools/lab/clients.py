@@ -35,7 +35,7 @@ class Clients:
         self._channel.close()
 
     def wait_until_connected(self) -> None:
-        """Waits until somebody listens at the address. A standby may start after its leader serves."""
+        """Waits until the address accepts connections. A standby may start later than its leader."""
         grpc.channel_ready_future(self._channel).result(DEADLINE_S)
 
     def create_policy(self, domain: str, policy: str, version: str, **fields: Any) -> Any:
@@ -101,7 +101,7 @@ def lane_of(status: controller_pb2.StreamStatus) -> str:
     return stream_pb2.Lane.Name(status.stream.lane).removeprefix("LANE_").lower()
 
 
-def reason_of(error: grpc.RpcError) -> str:
+def error_reason(error: grpc.RpcError) -> str:
     """Returns `ErrorInfo.reason` of a failed call."""
     status = rpc_status.from_call(error)  # type: ignore[arg-type]
     assert status is not None, error

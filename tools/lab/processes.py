@@ -35,7 +35,7 @@ PORT_SPAN = 10_000
 PORT_SHARES = 32
 MAX_PORT_ATTEMPTS = 100
 
-#: Start of the range for outgoing connections if the system does not tell it (Linux's default).
+#: Linux's default start of the ephemeral port range, used if the system does not report it.
 DEFAULT_OUTGOING_PORT = 32_768
 
 
@@ -51,11 +51,11 @@ class RunningProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process ID."""
         return self.process.pid
 
     def kill(self) -> None:
-        """Sends SIGKILL and waits for the end."""
+        """Sends SIGKILL, and waits for the process to exit."""
         self.process.kill()
         self.process.wait()
         self._output.close()
@@ -69,7 +69,7 @@ class RunningProcess:
         self.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """Sends SIGTERM, and SIGKILL if the process does not end."""
+        """Sends SIGTERM, and then SIGKILL if the process does not exit."""
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()

@@ -97,10 +97,10 @@ class Environment:
             shutil.rmtree(directory, ignore_errors=True)
         for file in site.rglob("*"):
             if file.is_file():
-                file.chmod(0o644)  # some wheels have executable texts
+                file.chmod(0o644)  # some wheels mark text files as executable
 
     def _unpack(self, wheel: Path, site: Path) -> None:
-        """Unpacks its packages from a wheel, and what tells their version."""
+        """Unpacks the environment's packages and their version metadata from a wheel."""
         with ZipFile(wheel) as archive:
             for member in archive.infolist():
                 path = PurePosixPath(member.filename)
@@ -111,7 +111,7 @@ class Environment:
     def _contains(self, file: PurePosixPath) -> bool:
         """Whether a file is within one of its packages, or directly in a package around one."""
         folders = [PurePosixPath(*package.split(".")) for package in self.packages]
-        return any(file.is_relative_to(each) or file.parent == each.parent for each in folders)
+        return any(file.is_relative_to(folder) or file.parent == folder.parent for folder in folders)
 
 
 def environments() -> dict[str, Environment]:

@@ -69,7 +69,7 @@ NODES = sum(SIMULATED.values()) + 1
 LEASE_TTL_S = 10.0
 
 
-#: How long a call is repeated at the replicas: longer than a fail-over takes on a slow machine.
+#: The retry deadline for calls, which exceeds the failover time on a slow machine.
 CALL_TIMEOUT_S = 45.0
 
 #: Longest wait for anything. A slow machine needs seconds for what takes milliseconds here.
@@ -92,7 +92,7 @@ class StepFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen(Generic[T]):
+class CheckResult(Generic[T]):
     """The result of a check. `value` is set once the expected state is reached."""
 
     text: str
@@ -117,7 +117,7 @@ def new_request_id(what: str) -> str:
 
 
 @dataclass(slots=True)
-class Stage:
+class TourEnvironment:
     """Everything that a step needs."""
 
     display: Display
@@ -126,7 +126,7 @@ class Stage:
     links: list[TcpProxy]
     #: The clients, which steps share.
     clients: dict[Context, AsyncClient] = field(default_factory=dict)
-    #: What the clients said, for example when they asked another replica.
+    #: Client notices, such as a switch to another replica.
     notes: list[str] = field(default_factory=list)
     #: Ids of the processes started so far.
     pids: set[int] = field(default_factory=set)
@@ -166,7 +166,7 @@ class Stage:
             await client.close()
 
     def cut(self) -> None:
-        """Cuts off zone a1."""
+        """Partitions zone a1."""
         for link in self.links:
             link.cut()
 
@@ -176,7 +176,7 @@ class Stage:
             link.heal()
 
     async def until(
-        self, what: str, look: Callable[[], Awaitable[Seen[T]]], timeout_s: float = WAIT_S
+        self, what: str, look: Callable[[], Awaitable[CheckResult[T]]], timeout_s: float = WAIT_S
     ) -> tuple[T, float]:
         """Calls `look` until it returns a value.
 
@@ -187,7 +187,7 @@ class Stage:
                 try:
                     seen = await look()
                 except ApiError as error:
-                    seen = Seen(f"{what}: {error.code.name}: {error.message}")
+                    seen = CheckResult(f"{what}: {error.code.name}: {error.message}")
                 if seen.value is not None:
                     return seen.value, line.elapsed_s
                 line.show(seen.text, seen.share)
@@ -200,11 +200,11 @@ class Stage:
         """Records the running processes, to check at the end that none is left."""
         self.pids.update(running.pid for running in self.federation.processes.values())
 
-    def left_behind(self) -> list[int]:
+    def leftover_pids(self) -> list[int]:
         """Ids of our processes that still run."""
         return [pid for pid in sorted(self.pids) if _runs(pid)]
 
-    def troubles(self) -> list[str]:
+    def recent_log_errors(self) -> list[str]:
         """The last warnings and errors in the logs of controllers and agents, to explain a failure."""
         found = []
         for path in sorted(self.federation.directory.glob("*.log")):
@@ -224,7 +224,7 @@ class Stage:
 
 
 @contextlib.asynccontextmanager
-async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
+async def create_environment(directory: Path, display: Display) -> AsyncIterator[TourEnvironment]:
     """Creates all files; starts no process. Everything is stopped when the block ends."""
     federation = LocalFederation(
         directory,
@@ -243,7 +243,7 @@ async def stage(directory: Path, display: Display) -> AsyncIterator[Stage]:
         federation.lay_out()
         federation.configure(REGION_A, f"log.lease_ttl_s = {LEASE_TTL_S}")
         stack.callback(federation.stop)
-        set_up = Stage(display, federation, links)
+        set_up = TourEnvironment(display, federation, links)
         stack.push_async_callback(set_up.close_clients)
         yield set_up
 

@@ -32,9 +32,9 @@ from tests.fleet.fleet import JOIN_TIME_S, Controller
 from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.truth import PARENTS, NodeState
 from tests.fleet.ground_truth.world import NO_ANSWER, World
-from tests.fleet.replication import create_policy, policies
-from tests.memory_channel import current_machine
-from tests.process.secret_search import files_with
+from tests.fleet.replication import create_policy, policy_versions
+from tests.process.secret_search import files_leaking
+from tests.support.fakes.memory_channel import current_machine
 from tools.lab.stubs import Stub
 
 MARKER = re.compile(r"thief-\d+")
@@ -51,7 +51,7 @@ class Theft:
 
     def __init__(self, world: World, domain: str, rng: random.Random) -> None:
         self._world, self._fleet, self._domain, self._rng = world, world.fleet, domain, rng
-        self._subtree = {each for each in world.controllers if domain in _list_path(each)}
+        self._subtree = {controller for controller in world.controllers if domain in _list_path(controller)}
         self._markers: list[str] = []
         #: The markers that the revocation leaves valid.
         self._kept: set[str] = set()
@@ -224,7 +224,7 @@ class Theft:
                 if error.code() not in NO_ANSWER:
                     raise
         for node_id, homes in self._world.truth.homes.items():
-            versions = [each.version for each in self._world.truth.get_states(node_id, 0, time.time())]
+            versions = [state.version for state in self._world.truth.get_states(node_id, 0, time.time())]
             if not homes & self._subtree:
                 _require_only(set(), versions, f"{node_id}, outside the stolen subtree,")
             elif AFTER_REPLACEMENT in versions:
@@ -246,7 +246,7 @@ class Theft:
 
     def _check_controller(self, controller: Controller) -> None:
         name, api = controller.name, self._connect(controller)
-        for domain in (each.id for each in api.ListDomains(domain_pb2.ListDomainsRequest()).domains):
+        for domain in (domain.id for domain in api.ListDomains(domain_pb2.ListDomainsRequest()).domains):
             listed = api.ListPolicies(policy_pb2.ListPoliciesRequest(domain=domain)).policies
             ids = [policy.id for policy in listed if policy.name.startswith(f"domains/{domain}/")]
             if AFTER_REPLACEMENT in ids:
@@ -261,10 +261,10 @@ class Theft:
     def check_ended(self) -> None:
         """Checks that all controllers on the stolen branch follow the new host, and that the thief learned nothing."""
         for name in sorted(self._subtree.union(_list_path(self._domain))):
-            if AFTER_REPLACEMENT not in policies(self._world.controllers[name], self._domain):
+            if AFTER_REPLACEMENT not in policy_versions(self._world.controllers[name], self._domain):
                 raise FalseClaim(f"theft: {name} does not follow the new host")
         for policy_id in (AFTER_REVOCATION, AFTER_REPLACEMENT):
-            if files_with(self._host.directory, policy_id):
+            if files_leaking(self._host.directory, policy_id):
                 raise FalseClaim(f"theft: the revoked host has received {policy_id}")
 
 

@@ -1,4 +1,4 @@
-"""A small federation in which something is wrong nearly everywhere, to look at and to test the console with.
+"""A small sample federation with many kinds of problems, for console tests and screenshots.
 
 It has TLS and enforced roles. Of its two zones, the harbour is linked and the mine is cut off. Nothing changes by
 itself, so that a page can be compared with the API.
@@ -33,11 +33,11 @@ from souverix.v1 import (
     rollout_pb2,
     vulnerability_pb2,
 )
-from tests import forked_programs
-from tests.advisories import affected, record
-from tests.feeds import archive_of
-from tests.process.console.consoles import Person, http_client
+from tests.process.console.consoles import ConsoleUser, http_client
 from tests.process.ctl import Ctl
+from tests.support.builders.advisories import osv_affected, osv_record
+from tests.support.builders.feeds import build_zip
+from tests.support.processes import forked_programs
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
@@ -47,7 +47,7 @@ TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 
 ADMIN, REGION_ADMIN, HARBOUR_ADMIN, MINE_ADMIN, VIEWER = "ada", "rita", "hana", "mia", "vic"
 
-#: The only role of each person, and its domain.
+#: The only role of each user, and its domain.
 ROLES = {
     ADMIN: ("fleet-admin", TOP),
     REGION_ADMIN: ("domain-admin", REGION),
@@ -68,18 +68,18 @@ GATEWAY, RELAY, CRANE, BUOY = "gateway-1", "relay-1", "crane-1", "buoy-1"
 #: Policies of the harbour with a conflict. The region wrote channel 36, and then the harbour wrote 11.
 CONTESTED = ("radio", "radar", "beacon", "sonar")
 
-#: An invented flaw in a library of all nodes. It has no fix, so it is no item of the attention queue.
+#: A fictitious vulnerability in a library on all nodes. It has no fix, so it raises no attention item.
 FLAW = "CVE-2099-0001"
 
-#: A cut shows at once, and a loaded machine makes no node late.
+#: Partitions are detected quickly, but a loaded machine does not make nodes appear late.
 _CONNECTIVITY = "\n[connectivity]\nautonomous_after_s = 1.0\ndelayed_rtt_s = 30.0\n"
 
-#: How long a call waits for its answer. A loaded machine can take longer than the default.
+#: The RPC timeout. A loaded machine can exceed the default.
 _TIMEOUT = f"{DEADLINE_S:.0f}s"
 
 
-class Stage:
-    """The running federation. `at` is the domain whose controller is asked; by default, that of the person's role."""
+class SampleFederation:
+    """The running federation. `at` is the domain whose controller is called, by default that of the user's role."""
 
     def __init__(self, federation: LocalFederation, stack: ExitStack) -> None:
         self.federation = federation
@@ -92,7 +92,7 @@ class Stage:
             self._links[plan.domain] = link
 
     def credentials(self, user: str = ADMIN, at: str = "") -> tuple[str, str]:
-        """Returns the controller's address, and the directory of the person's certificate."""
+        """Returns the controller's address, and the directory of the user's certificate."""
         tls = self.federation.certificates.leaf(TOP, Kind.USER, user)
         return self.federation.server(at or ROLES[user][1]), str(tls)
 
@@ -111,7 +111,7 @@ class Stage:
         return self._clients[key]
 
     def console(self, user: str = ADMIN, at: str = "") -> str:
-        """Returns the address, with its key, of a person's console. The first call starts it."""
+        """Returns the address, with its key, of a user's console. The first call starts it."""
         server, tls = self.credentials(user, at)
         name = f"console-{user}-{at or ROLES[user][1]}"
         command = [sys.executable, "-m", "souverix.cli.main", "--server", server, "--tls", tls]
@@ -121,14 +121,14 @@ class Stage:
         return str(wait_until(lambda: re.findall(r"(http://\S+)\n", log.read_text()), name)[0])
 
     def http(self, user: str = ADMIN, at: str = "") -> httpx.Client:
-        """Returns an HTTP client that has opened a person's console."""
+        """Returns an HTTP client that has opened a user's console."""
         address = self.console(user, at)
         client = http_client(address)
         self._stack.enter_context(client).get(address, follow_redirects=False)
         return client
 
-    def person(self, user: str = ADMIN, at: str = "") -> Person:
-        return Person(self.http(user, at))
+    def person(self, user: str = ADMIN, at: str = "") -> ConsoleUser:
+        return ConsoleUser(self.http(user, at))
 
     def count(self, text: str = "", at: str = TOP) -> int:
         """Returns how many nodes match a filter."""
@@ -136,7 +136,7 @@ class Stage:
         return len(self.client(ADMIN, at).fetch_all(request).nodes)
 
     def cut(self, domain: str) -> None:
-        """Cuts the link to a zone's parent, and waits until both ends and the top know it."""
+        """Partitions a zone from its parent, and waits until both ends and the root have noticed."""
         self._links[domain].cut()
         wait_until(lambda: all(self._know_of_cut(domain)), f"the cut of {domain}")
 
@@ -151,20 +151,20 @@ class Stage:
         parent = self.federation.plan(domain).parent
         for here, there in ((domain, parent), (parent, domain)):
             peers = self.client(ADMIN, here).call(controller_pb2.ListPeersRequest()).peers
-            peer = next(each for each in peers if each.controller == f"{there}-control")
+            peer = next(peer for peer in peers if peer.controller == f"{there}-control")
             yield peer.state == controller_pb2.PEER_STATE_DISCONNECTED
         request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
         for above in (parent, TOP):
             yield self.client(ADMIN, above).call(request).domain.HasField("unreachable_since_time")
-        # All of the above holds at once in a young federation. A cut is an outage only when it is recorded, and the top
-        # lists no other.
+        # A new federation meets the conditions above immediately, but the root lists a partition as an outage only
+        # after it has been recorded.
         listing = outage_pb2.ListOutagesRequest(name=f"domains/{domain}")
         for at in (domain, TOP):
             outages = self.client(ADMIN, at).call(listing).outages
-            yield any(not each.HasField("end_time") for each in outages)
+            yield any(not outage.HasField("end_time") for outage in outages)
 
     def request_enrollment(self, domain: str, *nodes: str) -> None:
-        """Has machines ask to join a zone. They do not wait for the approval."""
+        """Sends enrollment requests to a zone, without waiting for their approval."""
         options = ("--needs-approval", "--uses", str(len(nodes)))
         printed = self.ctl(ADMIN, domain)("create", "token", domain, *options).out
         token = re.findall(rf"{domain}\.[0-9a-f]+\.[0-9a-f]{{64}}", printed)[0]
@@ -173,12 +173,12 @@ class Stage:
         command += ["--root-fingerprint", self.federation.certificates.root_fingerprint]
         for node in nodes:
             tls = self.federation.directory / node
-            ran = forked_programs.run([*command, "--node", node, "--tls", tls])
-            assert "approv" in ran.stdout + ran.stderr, ran
+            result = forked_programs.run([*command, "--node", node, "--tls", tls])
+            assert "approv" in result.stdout + result.stderr, result
 
 
 @contextmanager
-def staged(directory: Path) -> Iterator[Stage]:
+def run_sample_federation(directory: Path) -> Iterator[SampleFederation]:
     """Runs the federation."""
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
@@ -188,7 +188,7 @@ def staged(directory: Path) -> Iterator[Stage]:
     ]
     federation = LocalFederation(directory, plans, admins=[f"user:{ADMIN}"])
     with ExitStack() as stack:
-        stage = Stage(federation, stack)
+        stage = SampleFederation(federation, stack)
         stack.enter_context(federation)
         with patch("tools.lab.federation.start_process", forked_programs.start_process):
             _start(stage)
@@ -200,7 +200,7 @@ def staged(directory: Path) -> Iterator[Stage]:
         yield stage
 
 
-def _start(stage: Stage) -> None:
+def _start(stage: SampleFederation) -> None:
     federation = stage.federation
     for domain in SIMULATED:
         federation.configure(domain, _CONNECTIVITY)
@@ -226,7 +226,7 @@ def _start(stage: Stage) -> None:
     wait_until(lambda: stage.count("phase = ACTIVE") == nodes, "all nodes at the top")
 
 
-def _declare(stage: Stage) -> None:
+def _declare(stage: SampleFederation) -> None:
     for source, target, kind in (
         (CRANE, GATEWAY, "signaling"),
         (NODE, BUOY, "media"),
@@ -242,17 +242,17 @@ def _declare(stage: Stage) -> None:
     stage.request_enrollment(HARBOUR, "pier-1", "pier-2", "pier-3")
 
 
-def _import_advisory(stage: Stage) -> None:
-    advisory = record(
+def _import_advisory(stage: SampleFederation) -> None:
+    advisory = osv_record(
         "x_TEST-1",
-        affected("PyPI", "grpcio", "introduced=0"),
+        osv_affected("PyPI", "grpcio", "introduced=0"),
         aliases=[FLAW],
         summary="An invented flaw",
         severity=[{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:N/A:N"}],
         modified=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
     )
     archive = stage.federation.directory / "advisories.zip"
-    archive.write_bytes(archive_of([advisory]))
+    archive.write_bytes(build_zip([advisory]))
     stage.run(f"create advisories {archive}")
 
     def is_found(at: str) -> bool:
@@ -264,8 +264,8 @@ def _import_advisory(stage: Stage) -> None:
         wait_until(partial(is_found, at), f"the flaw at {at}")
 
 
-def _write_on_both_sides(stage: Stage) -> None:
-    """Makes conflicts: region and zone change the same policies while they are cut off from each other."""
+def _write_on_both_sides(stage: SampleFederation) -> None:
+    """Creates conflicts by changing the same policies at the region and the zone during a partition."""
     for name in CONTESTED:
         policy = f"{HARBOUR}/{name} --node-tag {name} --config app:channel=1 --config app:band=5"
         stage.run(f"create policy {policy} --wait-durable {REGION}", HARBOUR)
@@ -278,12 +278,12 @@ def _write_on_both_sides(stage: Stage) -> None:
     request = conflict_pb2.ListConflictsRequest(domain=HARBOUR)
     clients = [stage.client(ADMIN, at) for at in (HARBOUR, REGION, TOP)]
     wait_until(
-        lambda: all(len(each.call(request).conflicts) == len(CONTESTED) for each in clients),
+        lambda: all(len(client.call(request).conflicts) == len(CONTESTED) for client in clients),
         "the conflicts at all levels",
     )
 
 
-def _roll_out(stage: Stage) -> None:
+def _roll_out(stage: SampleFederation) -> None:
     """Creates a completed rollout, a job that a failure has paused, and a regional rollout that runs for a day."""
     wait = partial(stage.ctl(ADMIN, HARBOUR), "wait")
     stage.run(f"set node {HARBOUR}-n14 --tag voice --tag clock", HARBOUR)
@@ -306,7 +306,7 @@ def _roll_out(stage: Stage) -> None:
     wait_until(is_at_rest, "the first wave soaks in all domains")
 
 
-def _disturb(stage: Stage) -> None:
+def _disturb(stage: SampleFederation) -> None:
     why = "--reason 'its disk reports errors' --exit-condition 'a new disk'"
     stage.run(f"set lifecycle {SICK} quarantine {why}", HARBOUR)
     stage.run(f"command ping {NODE}", HARBOUR)
@@ -317,7 +317,7 @@ def _disturb(stage: Stage) -> None:
     _wait_for_sboms(stage)
 
 
-def _wait_for_sboms(stage: Stage) -> None:
+def _wait_for_sboms(stage: SampleFederation) -> None:
     request = artifact_pb2.FindAffectedNodesRequest(domain=HARBOUR, purl="openssl")
     client = stage.client(ADMIN, HARBOUR)
     wait_until(lambda: not client.call(request).counts.unknown_not_read, "the SBOMs of the harbour")

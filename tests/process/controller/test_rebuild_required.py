@@ -24,8 +24,8 @@ from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_revocation
 from souverix.v1 import authority_pb2, domain_pb2
-from tests.federation_fixture import MemoryController
-from tests.processes import ProcessStarter, accepts_connections, free_port
+from tests.support.fakes.memory_controller import MemoryController
+from tests.support.processes.starter import ProcessStarter, accepts_connections, free_port
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import until
@@ -98,11 +98,11 @@ async def test_revocation_request_succeeds_and_the_rebuilt_state_omits_invalidat
         state: FederationState = replica.state
         assert state.winner(POLICY) is None
         assert state.validity.is_final
-    # From now on what is kept beside the log says the same.
+    # From now on, the files next to the log record the same state.
     async with run_replica(config) as replica:
         await until(lambda: is_leader_of_root(replica), "leadership")
         assert replica.state.winner(POLICY) is None
-    # Without it, a process finds the same in the log, and begins anew at the same addresses.
+    # Without these files, a process derives the same state from the log, and restarts at the same addresses.
     for kept in config.controller.data_dir.glob("store.sqlite*"):
         kept.unlink()
     path = laid_out.config_path("global")

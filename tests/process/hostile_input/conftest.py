@@ -1,5 +1,5 @@
-"""Two controllers under attack, and a child that the tests play. After each test, the controllers must still serve,
-and nothing but a limited number of audit entries may have changed.
+"""Two controllers under attack from a scripted child. After each test, the controllers must still serve, and only a
+limited number of audit entries may have been added.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import controller_pb2
-from tests.process.hostile_input.played_child import Forger, HostileChild
+from tests.process.hostile_input.hostile_child import Forger, HostileChild
 from tools.lab.clients import Clients, lane_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -23,8 +23,8 @@ HOSTILE_CONTROL = f"{HOSTILE}-control"
 
 
 @dataclass
-class Attacked:
-    """The controllers under attack, and what the tests need to play the child."""
+class AttackedFederation:
+    """The controllers under attack, and the credentials of the scripted child."""
 
     federation: LocalFederation
     root: Clients
@@ -36,34 +36,34 @@ class Attacked:
 
     def positions(self) -> dict[tuple[str, str, str], int]:
         """Returns the number of events in effect at the root: (domain, controller, lane) -> events. Leaves out the
-        audit lane and the played child's own domain.
+        audit lane and the scripted child's own domain.
         """
         found = {}
         for domain in (ROOT, "edge-zone-a1"):
             request = controller_pb2.ListStreamsRequest(domain=domain)
-            for held in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
-                if lane_of(held) != "audit":
-                    found[domain, held.stream.controller, lane_of(held)] = held.applied
+            for stream_state in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
+                if lane_of(stream_state) != "audit":
+                    found[domain, stream_state.stream.controller, lane_of(stream_state)] = stream_state.applied
         return found
 
     def audit_entries(self) -> int:
         """Returns the number of audit entries that the root wrote for its own domain."""
         request = controller_pb2.ListStreamsRequest(domain=ROOT)
-        held = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
-        return sum(s.received for s in held if lane_of(s) == "audit")
+        stream_state = self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams
+        return sum(s.received for s in stream_state if lane_of(s) == "audit")
 
     def forger(self, incarnation: str = "1") -> Forger:
-        """Makes runs with the child's key, which the root knows."""
+        """Builds runs with the child's key, which the root knows."""
         key = Ed25519Signer.load(self.federation.directory / f"{HOSTILE_CONTROL}.pem")
         return Forger(HOSTILE_CONTROL, HOSTILE, key, incarnation)
 
     def child(self) -> HostileChild:
-        """A sync stream of the played child."""
+        """Opens a sync stream as the scripted child."""
         return HostileChild(self.address, HOSTILE_CONTROL, HOSTILE)
 
 
 @pytest.fixture(scope="module")
-def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
+def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedFederation]:
     plans = [
         DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
         DomainPlan("edge-zone-a1", ROOT, log="sqlite"),
@@ -80,7 +80,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
         with Clients(federation.address(ROOT)) as root, Clients(federation.address("edge-zone-a1")) as zone:
             zone.create_policy("edge-zone-a1", "standing", "v1")
             root.wait_for_policy("edge-zone-a1", "standing", "v1")
-            attacked = Attacked(federation, root, zone)
+            attacked = AttackedFederation(federation, root, zone)
             wait_until(
                 lambda: sum(lane == "state" for _, _, lane in attacked.positions()) == 2,
                 "both ends to record their link's first sync",
@@ -89,7 +89,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
 
 
 @pytest.fixture(autouse=True)
-def _unchanged(attacked: Attacked) -> Iterator[None]:
+def _unchanged(attacked: AttackedFederation) -> Iterator[None]:
     """Checks after each test that the controllers still serve, and that only audit entries were written."""
     before = attacked.positions()
     yield

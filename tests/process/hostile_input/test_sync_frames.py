@@ -11,20 +11,20 @@ import pytest
 from federation.events.clock import ms_to_hlc
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
-from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, Attacked
-from tests.process.hostile_input.played_child import HostileChild, changed
+from tests.process.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, AttackedFederation
+from tests.process.hostile_input.hostile_child import HostileChild, tampered_copy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 
 def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
-    """Waits to be sent away for this reason; the message."""
-    said = child.wait_for("goodbye").goodbye
-    assert said.reason == reason, said
+    """Waits for a goodbye frame with this reason, and returns its message."""
+    goodbye = child.wait_for("goodbye").goodbye
+    assert goodbye.reason == reason, goodbye
     assert list(child.frames()) == []
-    return str(said.message)
+    return str(goodbye.message)
 
 
-def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> None:
+def test_frame_before_the_handshake_closes_the_session(attacked: AttackedFederation) -> None:
     for frame in (
         {"batches": sync_pb2.EventBatches()},
         {"ack": sync_pb2.Ack()},
@@ -49,10 +49,10 @@ def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> No
     ],
 )
 def test_peer_that_is_not_a_child_is_disconnected(
-    attacked: Attacked, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
+    attacked: AttackedFederation, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
 ) -> None:
     with attacked.child() as child:
-        child.greet(**fields)
+        child.handshake(**fields)
         assert _goodbye(child, reason)
 
 
@@ -94,9 +94,9 @@ def _skip_ahead(batch: event_pb2.EventBatch) -> None:
     ],
 )
 def test_tampered_event_batch_has_no_effect(
-    attacked: Attacked, change: Callable[[event_pb2.EventBatch], None], answer: str
+    attacked: AttackedFederation, change: Callable[[event_pb2.EventBatch], None], answer: str
 ) -> None:
-    forged = changed(attacked.forger().build_batch(HOSTILE, "forged"), change)
+    forged = tampered_copy(attacked.forger().build_batch(HOSTILE, "forged"), change)
     with attacked.child() as child:
         child.begin()
         child.send_batches(forged)
@@ -105,7 +105,7 @@ def test_tampered_event_batch_has_no_effect(
     assert attacked.root.policy(HOSTILE, "forged") is None
 
 
-def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
+def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: AttackedFederation) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_batches(attacked.forger().build_batch(ROOT, "forged"))
@@ -113,7 +113,7 @@ def test_event_batch_from_an_ancestor_domain_closes_the_session(attacked: Attack
     assert attacked.root.policy(ROOT, "forged") is None
 
 
-def test_event_batch_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
+def test_event_batch_from_a_sibling_domain_is_declined(attacked: AttackedFederation) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_batches(attacked.forger().build_batch("edge-zone-a1", "forged"))
@@ -121,7 +121,7 @@ def test_event_batch_from_a_sibling_domain_is_declined(attacked: Attacked) -> No
     assert attacked.root.policy("edge-zone-a1", "forged") is None
 
 
-def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
+def test_replayed_batches_are_acknowledged_and_applied_once(attacked: AttackedFederation) -> None:
     forger = attacked.forger()
     batch = forger.build_batch(HOSTILE, "replayed")
     held = []
@@ -134,7 +134,7 @@ def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) 
     assert held == [held[0]] * 3
     assert held[0][0] == 2
     assert attacked.root.policy_version(HOSTILE, "replayed") == "forged"
-    # The same number again, with other contents: a fork. It has no effect, and the first stands.
+    # Reusing a sequence number with different content is a fork. It has no effect, and the first event remains.
     fork = attacked.forger().build_batch(HOSTILE, "forked")
     with attacked.child() as child:
         child.begin()
@@ -144,7 +144,7 @@ def test_replayed_batches_are_acknowledged_and_applied_once(attacked: Attacked) 
     assert attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"] == held[0]
 
 
-def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(attacked: Attacked) -> None:
+def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(attacked: AttackedFederation) -> None:
     year_ms = 365 * 24 * 3600 * 1000
     now_ms = time.time_ns() // 1_000_000
 

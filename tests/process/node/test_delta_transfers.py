@@ -23,7 +23,7 @@ from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks, PayloadStore, payload_file_name
 from souverix.payloads.rebuilder import find_delta_bases
 from souverix.trust.documents import sha256_digest
-from tests.tar_releases import release, tar_of
+from tests.support.builders.tar_releases import release, tar_of
 from tools.lab.waiting import until
 
 OLD, NEW, NEXT = map(release, (1, 2, 3))
@@ -32,7 +32,7 @@ MAX_DELTA_BYTES = 10_000
 
 
 class Level:
-    """A controller, and the link to those below it."""
+    """A controller, and the link to its children."""
 
     def __init__(self, directory: Path, above: Level | None = None) -> None:
         self._directory, self._above = directory, above

@@ -19,9 +19,9 @@ from souverix.node.updates.installation import Installation, ReleaseSetups
 from souverix.node.work.wiping import StoredWipeOrder, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
-from tests.unit.node.updates.templated_node import Host, config
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.node.updates.templated_node import Host, config_json
 from tools.lab.waiting import until
 
 
@@ -50,7 +50,7 @@ async def test_wipe_stops_updates_and_deletes_symlinked_keys(tmp_path: Path, cer
     Installation("web", UpdaterServiceSettings(applications=allowed)).write(ReleaseSetups())
     wiping = asyncio.create_task(wipe(Settings(state_dir=str(state_dir), applications=allowed), stop))
     try:
-        await until(lambda: [each.name for each in state_dir.iterdir()] == [WIPE_FILE])
+        await until(lambda: [path.name for path in state_dir.iterdir()] == [WIPE_FILE])
         assert not keys.exists()
         assert await updater.wait() == -signal.SIGKILL
         await until(lambda: not (allowed.list_added() or (tmp_path / "added/web").exists()))
@@ -65,7 +65,7 @@ async def test_wipe_stops_updates_and_deletes_symlinked_keys(tmp_path: Path, cer
 def gateway(tmp_path: Path) -> ComponentSettings:
     """A component in `tmp_path/app` with a rendered file, a `config.json`, and an unmanaged file `mime.types`."""
     host = Host(tmp_path)
-    host.update(host.packed("2"), config=config(port=host.secret("sesame")))
+    host.update(host.packed("2"), config=config_json(port=host.secret("sesame")))
     (host.etc / "mime.types").touch()
     return ComponentSettings(updater="files", environment={"DIRECTORY": str(tmp_path / "app")})
 

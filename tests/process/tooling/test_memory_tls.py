@@ -14,8 +14,8 @@ import pytest
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.confinement import use_memory_grpc
+from tests.support.builders.certificates import CertificateTree
+from tests.support.confinement import use_memory_grpc
 from tools.lab.channels import open_channel
 
 Call = Callable[[ClientTls | None], Awaitable[bytes]]
@@ -75,6 +75,6 @@ async def test_handshake_fails_with_invalid_credentials(
         "foreign server": replace(valid, roots_pem=foreign.roots_pem),
         "wrong name": replace(valid, server_name="other.example"),
     }[case]
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    with pytest.raises(grpc.aio.AioRpcError) as exc_info:
         await presented_chain(tls)
-    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE

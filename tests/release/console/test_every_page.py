@@ -16,14 +16,14 @@ from playwright.sync_api import Browser, ViewportSize, expect
 
 from souverix.client import Client
 from souverix.v1 import audit_pb2
-from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import ADMIN, HARBOUR, HARBOUR_ADMIN, MINE_ADMIN, REGION, TOP, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 from tests.release.console.crawl import Document, crawl, samples
 from tests.release.console.figures import MESSAGES, Figures, agrees
 from tools.lab.browser import PHONE, WIDE
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-#: Who looks, at which controller, and whether the harbour is cut off.
+#: The user, the controller, and whether the harbour is partitioned.
 VISITS = {
     "fleet": (ADMIN, TOP, False),
     "zone at the top": (HARBOUR_ADMIN, TOP, False),
@@ -60,7 +60,7 @@ class Visit(NamedTuple):
     http: httpx.Client
     client: Client
     pages: list[Document]
-    #: What the audit log has recorded as refused meanwhile.
+    #: The denials that the audit log recorded during the crawl.
     refusals: list[str]
 
 
@@ -68,22 +68,22 @@ Crawled = Callable[[str], list[Document]]
 
 
 @pytest.fixture(scope="module")
-def crawled(stage: Stage) -> Crawled:
+def crawled_pages(stage: SampleFederation) -> Crawled:
     """Returns the pages of a visit, and reads them only once."""
     return cache(lambda name: list(crawl(stage.http(*VISITS[name][:2]))))
 
 
 @pytest.fixture(scope="module", params=VISITS)
-def visit(request: pytest.FixtureRequest, stage: Stage, crawled: Crawled) -> Iterator[Visit]:
+def visit(request: pytest.FixtureRequest, stage: SampleFederation, crawled_pages: Crawled) -> Iterator[Visit]:
     user, at, is_cut = VISITS[request.param]
     if is_cut:
         stage.cut(HARBOUR)
     http = stage.http(user, at)
-    pages = crawled(request.param)
-    refused = audit_pb2.ListAuditEntriesRequest(
+    pages = crawled_pages(request.param)
+    rejection = audit_pb2.ListAuditEntriesRequest(
         domain=at, include_subtree=True, principal=f"user:{user}", outcome=audit_pb2.AUDIT_OUTCOME_DENIED
     )
-    refusals = [each.record.message for each in stage.client(ADMIN, at).call(refused).entries]
+    refusals = [entry.record.message for entry in stage.client(ADMIN, at).call(rejection).entries]
     yield Visit(http, stage.client(user, at), pages, refusals)
     if is_cut:
         stage.heal(HARBOUR)
@@ -103,7 +103,7 @@ def test_no_links_are_broken(visit: Visit) -> None:
 
 
 def test_every_page_has_a_strict_content_security_policy(visit: Visit) -> None:
-    for page in (each for each in visit.pages if each.elements):
+    for page in (document for document in visit.pages if document.elements):
         assert "unsafe" not in page.response.headers["content-security-policy"], page.address
         assert not re.search(r'<[^>]* (style|on[a-z]+)="', page.response.text), page.address
 
@@ -122,7 +122,7 @@ def test_every_count_is_labeled(visit: Visit) -> None:
 
 def test_every_number_matches_the_api(visit: Visit) -> None:
     # The figures of a form are those of its dry run. The tests of forms and jobs compare them with the effect.
-    pages = [each for each in visit.pages if each.figures and not each.address.startswith("/do/")]
+    pages = [page for page in visit.pages if page.figures and not page.address.startswith("/do/")]
     assert pages
     wrong: list[tuple[str, Document]] = []
 
@@ -135,7 +135,7 @@ def test_every_number_matches_the_api(visit: Visit) -> None:
             for key, text in page.figures
             if not agrees(text, expected(key))
         ]
-        pages[:] = [_read_again(visit.http, each) for each in {page.address for _, page in wrong}]
+        pages[:] = [_read_again(visit.http, page_address) for page_address in {page.address for _, page in wrong}]
         return not wrong
 
     with suppress(AssertionError):
@@ -152,10 +152,10 @@ def _read_again(http: httpx.Client, address: str) -> Document:
     return page
 
 
-def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawled) -> None:
+def test_every_page_is_accessible(browser: Browser, stage: SampleFederation, crawled_pages: Crawled) -> None:
     problems = []
-    for user, addresses in ((ADMIN, samples(crawled("fleet"))), (MINE_ADMIN, ["/"])):
-        with opened(browser, stage.console(user)) as page:
+    for user, addresses in ((ADMIN, samples(crawled_pages("fleet"))), (MINE_ADMIN, ["/"])):
+        with open_console_page(browser, stage.console(user)) as page:
             # A hidden page does not update itself, so it stays the same while it is checked.
             page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")
             page.add_init_script(AXE_SCRIPT)
@@ -164,18 +164,20 @@ def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawl
                 for theme, size in SCREENS.items():
                     page.emulate_media(color_scheme=theme)
                     page.set_viewport_size(size)
-                    problems += [f"{address}, {theme}: {each}" for each in page.evaluate(BARRIERS)]
+                    problems += [f"{address}, {theme}: {barrier}" for barrier in page.evaluate(BARRIERS)]
     assert not problems, "\n".join(problems)
 
 
-def test_pages_are_readable_without_javascript(browser: Browser, stage: Stage, crawled: Crawled) -> None:
-    with opened(browser, stage.console(), scripts=False) as page:
-        for address in samples(crawled("fleet")):
+def test_pages_are_readable_without_javascript(
+    browser: Browser, stage: SampleFederation, crawled_pages: Crawled
+) -> None:
+    with open_console_page(browser, stage.console(), scripts=False) as page:
+        for address in samples(crawled_pages("fleet")):
             page.goto(address)
             expect(page.get_by_role("heading", level=1)).to_be_visible()
 
 
-def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: Stage) -> None:
+def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: SampleFederation) -> None:
     # The field has whole minutes, and nothing is known of a time before the log began.
     http = stage.http(HARBOUR_ADMIN)
     wait_until(
@@ -183,7 +185,7 @@ def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: 
         "a minute that began after the federation",
         2 * DEADLINE_S,
     )
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         page.get_by_role("button", name="View past state").click()
         field = page.get_by_label("View state as of")
         field.focus()

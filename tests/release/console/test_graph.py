@@ -9,17 +9,17 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, Stage
-from tests.process.console.windows import BARRIERS, opened
+from tests.process.console.stage import CRANE, HARBOUR, MINE, NODE, REGION, RELAY, TOP, SampleFederation
+from tests.process.console.windows import BARRIERS, open_console_page
 from tools.lab.browser import PHONE, WIDE
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
     """The overview without JavaScript, which none of the graph's controls need."""
-    with opened(browser, stage.console(), scripts=False) as page:
+    with open_console_page(browser, stage.console(), scripts=False) as page:
         page.set_viewport_size(WIDE)
         yield page
 
@@ -49,7 +49,7 @@ def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> N
 
 
 def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
-    open_link, lost_link = (row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE))
+    open_link, lost_link = (row(page, f"domains/{domain}").locator(".edge") for domain in (REGION, MINE))
     expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓ \d+ queued"))
     expect(open_link.locator(".two-way")).to_be_visible()
     expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))
@@ -100,8 +100,8 @@ def test_a_relay_shows_its_failure_impact_and_relationships(page: Page) -> None:
     expect(page.get_by_label("Selection")).to_contain_text("Signalling")
 
 
-def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console()) as page:
+def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(browser: Browser, stage: SampleFederation) -> None:
+    with open_console_page(browser, stage.console()) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/?colour=rollout&outline=policy&selected=domains/{MINE}")
         for size in (WIDE, PHONE):

@@ -15,7 +15,6 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from souverix.trust.identity import Kind
-from tests import forked_programs
 from tests.process.console.stage import (
     CONTESTED,
     CRANE,
@@ -28,10 +27,11 @@ from tests.process.console.stage import (
     REGION,
     REGION_ADMIN,
     TOP,
-    Stage,
+    SampleFederation,
 )
-from tests.process.console.windows import opened
+from tests.process.console.windows import open_console_page
 from tests.process.ctl import Ctl
+from tests.support.processes import forked_programs
 from tools.lab.waiting import wait_until
 
 #: A step is a click that leads to another page, or sends a form.
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 class Zone(NamedTuple):
-    stage: Stage
+    stage: SampleFederation
     #: "linked" or "apart". It is in the names of what a test creates.
     link: str
 
@@ -56,7 +56,7 @@ class Zone(NamedTuple):
 
 
 class Job:
-    """One job of a person. It begins on the first screen."""
+    """One user task, which starts on the home page."""
 
     def __init__(self, page: Page) -> None:
         self.page, self.main = page, page.get_by_role("main")
@@ -84,16 +84,16 @@ class Job:
 
 
 @pytest.fixture(scope="module", params=["linked", "apart"])
-def zone(request: pytest.FixtureRequest, stage: Stage) -> Zone:
+def zone(request: pytest.FixtureRequest, stage: SampleFederation) -> Zone:
     if request.param == "apart":
         stage.cut(HARBOUR)
     return Zone(stage, request.param)
 
 
 @pytest.fixture(scope="module")
-def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+def page(browser: Browser, stage: SampleFederation) -> Iterator[Page]:
     """One window for all jobs, because a new one takes longer than a job."""
-    with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+    with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         yield page
 
 
@@ -131,7 +131,7 @@ def test_enrollments_are_approved_in_bulk(job: Job, zone: Zone) -> None:
     job.sees(*chosen)
     job.click("Approve")
     stages = [zone.get("enrollment", node)["stage"] for node in (*chosen, other)]
-    assert stages == [f"ENROLLMENT_STAGE_{each}" for each in ("APPROVED", "APPROVED", "PENDING")]
+    assert stages == [f"ENROLLMENT_STAGE_{stage_name}" for stage_name in ("APPROVED", "APPROVED", "PENDING")]
 
 
 def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone: Zone) -> None:
@@ -211,7 +211,7 @@ def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) ->
     job.open("Software")
     job.field("Package").fill("openssl")
     job.click("Search")
-    nodes = {each["node"] for each in zone.run(question)["nodes"]}
+    nodes = {node["node"] for node in zone.run(question)["nodes"]}
     assert NODE in nodes
     assert set(job.main.get_by_role("rowheader").all_inner_texts()) == nodes
     with job.page.expect_download() as download:
@@ -222,7 +222,7 @@ def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) ->
 
 @pytest.mark.parametrize(("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)])
 def test_conflict_can_be_resolved_for_either_side(job: Job, zone: Zone, button: str, channel: int) -> None:
-    policy = next(each for each in CONTESTED if _is_contested(zone, each))
+    policy = next(domain for domain in CONTESTED if _is_contested(zone, domain))
     job.open("Conflicts")
     conflict = job.main.get_by_role("heading", name=policy).locator("..")
     for key, marked in (("channel", ["11", "36"]), ("band", [])):
@@ -282,7 +282,7 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
         return zone.stage.run(f"get domain {HARBOUR}", REGION)["domain"]["authority"]["record"]
 
     def hand_over(receiver: str) -> None:
-        with opened(browser, zone.stage.console(REGION_ADMIN)) as page:
+        with open_console_page(browser, zone.stage.console(REGION_ADMIN)) as page:
             job = Job(page)
             job.click(HARBOUR, f"Transfer to {receiver}")
             job.sees(receiver)
@@ -302,8 +302,8 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
 
 
 @pytest.fixture(scope="module")
-def bound_site(stage: Stage) -> Stage:
-    """The mine is cut off, and may neither change policies nor set versions alone."""
+def bound_site(stage: SampleFederation) -> SampleFederation:
+    """The mine is partitioned, and has no autonomy to change policies or versions."""
     stage.heal(MINE)
     stage.run(f"set authority {MINE} --autonomy isolated --reason unstaffed", REGION)
     wait_until(lambda: "unstaffed" in str(stage.run(f"get domain {MINE}", MINE)), "limits")
@@ -319,9 +319,9 @@ def bound_site(stage: Stage) -> Stage:
     ],
 )
 def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
-    browser: Browser, bound_site: Stage, entry: str, button: str, field: str, limit: str
+    browser: Browser, bound_site: SampleFederation, entry: str, button: str, field: str, limit: str
 ) -> None:
-    with opened(browser, bound_site.console(MINE_ADMIN)) as page:
+    with open_console_page(browser, bound_site.console(MINE_ADMIN)) as page:
         job = Job(page)
         job.sees(f"{MINE} is disconnected from {REGION}", f"may not {limit}", "may not set versions")
         job.open(entry)

@@ -21,11 +21,11 @@ from grpc_status import rpc_status
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.internal.v1 import event_pb2
-from tests.etcd_process import EtcdProcess
-from tests.process.etcd_logs import NONCE, read_all, use_up_quota
+from tests.process.etcd_logs import NONCE, exhaust_quota, read_all
 from tests.process.policy_load import PolicyLoad, all_policies
-from tests.processes import ProcessStarter
-from tools.lab.clients import STEADY_LEASE_TTL_S, reason_of
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
+from tools.lab.clients import STEADY_LEASE_TTL_S, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -72,7 +72,7 @@ class Cluster:
         return done.stdout
 
     def add(self, member: EtcdProcess) -> None:
-        """Adds a member. An etcd refuses it until its members have been connected for five seconds."""
+        """Adds a member. An etcd rejects it until its members have been connected for five seconds."""
         words = ("member", "add", member.name, f"--peer-urls={member.peer_url}")
         wait_until(lambda: not self._call(words, self.running).returncode, "room for a new member")
 
@@ -91,7 +91,7 @@ class Cluster:
         return subprocess.run(command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, check=False)
 
     def status(self, member: EtcdProcess) -> dict[str, Any]:
-        """Returns what a member says of itself."""
+        """Returns a member's self-reported status."""
         [answer] = json.loads(self.etcdctl("endpoint", "status", "--write-out=json", at=[member]))
         status: dict[str, Any] = answer["Status"]
         return status
@@ -144,10 +144,10 @@ def wait_for_writes(load: PolicyLoad) -> None:
     wait_until(lambda: len(load.acknowledged) >= before + SOME, f"{SOME} writes more")
 
 
-def check_refusals(load: PolicyLoad) -> None:
-    """Each error that a caller got names its reason, says what to do, and when."""
+def check_client_errors(load: PolicyLoad) -> None:
+    """Checks that each client error gives its reason, a remedy and a retry time."""
     for error in load.refusals:
-        assert reason_of(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
+        assert error_reason(error) in ("NOT_LEADER", "LOG_UNAVAILABLE", "OUTCOME_UNKNOWN")
         status = rpc_status.from_call(error)  # type: ignore[arg-type]
         assert status is not None
         assert any(word in status.message for word in ("retry", "repeat", "another replica")), error
@@ -179,12 +179,12 @@ def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation
 
 @pytest.fixture
 def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
-    """Clients write during the whole test. At its end, they still can, and all that was acknowledged is there."""
+    """Writes throughout the test. Finally checks that writes still work and no acknowledged write is lost."""
     with PolicyLoad(federation, DOMAIN) as load:
         wait_for_writes(load)
         yield load
         wait_for_writes(load)
-    check_refusals(load)
+    check_client_errors(load)
     check_writes(load, cluster, federation)
 
 
@@ -230,14 +230,14 @@ def test_writes_fail_without_quorum_and_resume_when_it_returns(cluster: Cluster,
 
 def test_writes_resume_when_all_members_have_free_space(cluster: Cluster, load: PolicyLoad) -> None:
     # The alarm of one member stops writes at all of them.
-    revision = max(asyncio.run(use_up_quota(each.endpoint)) for each in cluster.members)
+    revision = max(asyncio.run(exhaust_quota(member.endpoint)) for member in cluster.members)
     wait_until(lambda: load.refusals, "an error for the caller")
     cluster.etcdctl("compact", "--physical", str(revision))
 
     def have_room() -> bool:
         # The other members compact a little later than the one that answered.
         cluster.etcdctl("defrag")
-        return all(cluster.status(each)["dbSize"] < QUOTA_BYTES / 2 for each in cluster.members)
+        return all(cluster.status(member)["dbSize"] < QUOTA_BYTES / 2 for member in cluster.members)
 
     wait_until(have_room, "room at all members")
     cluster.etcdctl("alarm", "disarm")

@@ -25,7 +25,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from controller.rpc.calls import REJECTIONS_BURST, REJECTIONS_PER_S
 from souverix.v1 import audit_pb2, command_pb2, node_pb2
 from tests.release.fuzzing.fuzzed_requests import RequestMaker, Vocabulary
-from tools.lab.clients import PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, Clients, error_reason
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S
@@ -41,7 +41,7 @@ CHILD = "edge-zone-a1"
 #: A unary call that takes longer hangs. It waits behind a call of each other method, on a machine that may be loaded.
 HANG_S = DEADLINE_S
 
-#: A stream that says nothing for so long was taken.
+#: A stream counts as accepted if it stays silent for this long.
 QUIET_S = 0.15
 
 #: The caller's deadline of one call in ten: the controller must bear being left alone.
@@ -62,13 +62,13 @@ CLEAN = {
     grpc.StatusCode.DATA_LOSS,  # an uploaded payload that does not match its digest
 }
 
-#: A write that is another controller's to make cannot be passed on while it is away, and payloads cannot be fetched.
+#: While a peer is offline, writes cannot be forwarded to it, and payloads cannot be fetched.
 UNAVAILABLE_FOR = {"LINK_DOWN", "PAYLOAD_UNAVAILABLE", "TUNNEL_FAILED"}
 
 
 @dataclass
 class Tally:
-    """What came back."""
+    """Counts the outcomes of calls."""
 
     answered: int = 0
     refused: int = 0
@@ -86,7 +86,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 
 
 def methods_of(address: str) -> list[MethodDescriptor]:
-    """Every method the controller tells of."""
+    """Returns every method that the controller advertises."""
     with grpc.insecure_channel(address) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
@@ -94,7 +94,7 @@ def methods_of(address: str) -> list[MethodDescriptor]:
 
 
 def populate(clients: Clients) -> list[str]:
-    """Gives the controller something to be asked about; the words that name it."""
+    """Creates sample resources, and returns their names for use in requests."""
     clients.create_policy(DOMAIN, "p1", "v1")
     for node in ("n1", "n2"):
         request = node_pb2.CreateNodeRequest(domain=DOMAIN, node_id=node)
@@ -114,7 +114,7 @@ def populate(clients: Clients) -> list[str]:
 
 
 class Fuzz:
-    """Sends requests made by chance, and judges what comes back."""
+    """Sends random requests, and checks the responses."""
 
     def __init__(self, channel: Any, blocking: Any, vocabulary: Vocabulary, seed: int) -> None:
         self._channel = channel
@@ -126,11 +126,11 @@ class Fuzz:
     async def try_method(self, method: MethodDescriptor) -> None:
         """Sends all requests to one method, one after another."""
         for number in range(REQUESTS):
-            chance = random.Random(f"{self._seed}/{method.full_name}/{number}")
-            maker = RequestMaker(chance, self._vocabulary)
-            count = chance.randint(1, MAX_FRAMES) if method.client_streaming else 1
+            rng = random.Random(f"{self._seed}/{method.full_name}/{number}")
+            maker = RequestMaker(rng, self._vocabulary)
+            count = rng.randint(1, MAX_FRAMES) if method.client_streaming else 1
             requests = [maker.request(method.input_type) for _ in range(count)]
-            impatient = chance.random() < 0.1
+            impatient = rng.random() < 0.1
             try:
                 await self._send(method, requests, IMPATIENT_S if impatient else None)
             except grpc.RpcError as error:
@@ -179,7 +179,7 @@ class Fuzz:
 
 def _reason(error: Any) -> str:
     try:
-        return reason_of(error)
+        return error_reason(error)
     except AssertionError:
         return ""
 
@@ -201,15 +201,15 @@ async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], 
             return run.tally
 
 
-def refusals_audited(clients: Clients) -> int:
-    """Audit entries of refused attempts."""
-    refused = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
+def count_audited_denials(clients: Clients) -> int:
+    """Returns the number of denials in the audit log."""
+    rejection = (audit_pb2.AUDIT_OUTCOME_DENIED, audit_pb2.AUDIT_OUTCOME_REJECTED)
     count, token = 0, ""
     while True:
         page: audit_pb2.ListAuditEntriesResponse = clients.stub.ListAuditEntries(
             audit_pb2.ListAuditEntriesRequest(page_size=1000, page_token=token), timeout=DEADLINE_S, metadata=PRINCIPAL
         )
-        count += sum(e.record.outcome in refused for e in page.entries)
+        count += sum(e.record.outcome in rejection for e in page.entries)
         token = page.next_page_token
         if not token:
             return count
@@ -229,10 +229,10 @@ def test_every_method_tolerates_arbitrary_input(federation: LocalFederation, see
         assert controller.process.poll() is None, again
         log = controller.log_path.read_text()
         assert '"level": "error"' not in log, again + log[-4000:]
-        audited = refusals_audited(clients)
-        # The time ends here, because the controller can refuse a call after its caller has given up.
+        audited = count_audited_denials(clients)
+        # The time ends here, because the controller can reject a call after its caller has given up.
         assert 0 < audited <= REJECTIONS_BURST + REJECTIONS_PER_S * (time.monotonic() - began_s)
         clients.create_policy(DOMAIN, "afterwards", "v1")
-    # Both kinds must come back: what is always refused, or never, tries nothing.
+    # Both outcomes must occur. A fuzzer whose requests are always or never rejected tests nothing.
     assert tally.answered > len(methods)
     assert tally.refused > len(methods)

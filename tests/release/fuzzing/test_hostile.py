@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from federation.rules.keys import KeyRing
-from tests.hostile.attack import SEED, Harmed, attack
+from tests.hostile.attack import SEED, AttackSucceeded, attack
 from tests.hostile.batches import Batches, batches
 from tests.hostile.bundles import Bundles, bundles
 
@@ -26,7 +26,7 @@ def test_hostile_batches_do_no_harm(zones_batches: Batches) -> None:
 
 def test_skipped_signature_check_is_detected(zones_batches: Batches, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyRing, "is_signature_valid", lambda *_: True)
-    with pytest.raises(Harmed, match="taken for genuine"):
+    with pytest.raises(AttackSucceeded, match="taken for genuine"):
         attack("batch", zones_batches, SEED, 300)
 
 
@@ -43,5 +43,5 @@ def test_hostile_bundles_are_harmless_and_a_harmful_one_is_detected(
             return "BUNDLE_MALFORMED"
 
         monkeypatch.setattr(Bundles, "take", take_in)
-        with pytest.raises(Harmed, match="had an effect"):
+        with pytest.raises(AttackSucceeded, match="had an effect"):
             attack("bundle", target, SEED, 150)

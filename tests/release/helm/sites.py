@@ -11,14 +11,14 @@ from typing import Any
 from souverix.node.helm.objects import Object
 from souverix.node.updates.records import Measurement
 from tests.release.helm.cluster import Cluster
-from tests.unit.node.updaters.calling import REFUSED, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import REFUSED, UPDATERS, Target, Updater, write_config
 from tools.lab.layers import layer
 from tools.lab.waiting import wait_until
 
 WITHIN_S = 60
 
 
-class Site:
+class HelmSite:
     """A component with its own API group, and a namespace that does not exist yet."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:

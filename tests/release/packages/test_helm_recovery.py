@@ -18,10 +18,10 @@ import yaml
 from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
 from tests.conftest import find_program
-from tests.operator_shell import commands_on
 from tests.process.ctl import Ctl, run_controller
-from tests.processes import ProcessStarter, RunningProcess, free_port
 from tests.release.packages.pods import Pod
+from tests.support.processes.operator_shell import read_shell_blocks
+from tests.support.processes.starter import ProcessStarter, RunningProcess, free_port
 from tools.lab.certificates import TRUST_DOMAIN
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -38,7 +38,7 @@ SERVER_NAMES = {"global": f"global.{TRUST_DOMAIN}", REGION: f"{REGION}.global.{T
 
 
 def read_commands(section: str) -> list[str]:
-    return "".join(commands_on(section)).replace("\\\n", "").splitlines()
+    return "".join(read_shell_blocks(section)).replace("\\\n", "").splitlines()
 
 
 class Release:
@@ -88,7 +88,7 @@ class Release:
             text=True,
         )
         assert ("livenessProbe" in manifest) != maintenance
-        objects = {each["kind"]: each for each in yaml.safe_load_all(manifest)}
+        objects = {document["kind"]: document for document in yaml.safe_load_all(manifest)}
         files = {
             secret: {file.name: file.read_bytes() for file in (self.directory / secret).iterdir()}
             for secret in ("keys", "ca", "etcd")

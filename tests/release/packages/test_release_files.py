@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.features.supply.sboms.sbom import read_sbom
-from tests.remote_hosts import BUILT, built_packages
+from tests.support.processes.remote_hosts import BUILT, built_packages
 from tools.packages.environments import PROJECT
 from tools.packages.release import assemble_release
 

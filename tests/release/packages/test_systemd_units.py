@@ -14,7 +14,7 @@ import pytest
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
 from souverix.node.settings import parse_settings
-from tests.machine import Machine
+from tests.support.processes.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[3]
 UNITS = ROOT / "deploy" / "systemd"
@@ -70,7 +70,7 @@ def write_in_sandbox(unit: Path, tree: Path, *directories: Path) -> subprocess.C
 
 @pytest.fixture(scope="module", autouse=True)
 def _namespaces() -> None:
-    """Skips where the machine lets nobody make a mount namespace."""
+    """Skips the test if mount namespaces are unavailable."""
     try:
         made = subprocess.run(["unshare", "--map-root-user", "--mount", "true"], capture_output=True, check=False)
     except FileNotFoundError:
@@ -79,7 +79,7 @@ def _namespaces() -> None:
         pytest.skip("no mount namespaces for this user")
 
 
-def configured(tmp_path: Path) -> ControllerConfig:
+def load_example_config(tmp_path: Path) -> ControllerConfig:
     """The example of a zone with the certificates that it shows as comments."""
     text = (ROOT / "deploy" / "edge-zone.toml").read_text()
     file = tmp_path / "edge-zone.toml"
@@ -88,22 +88,22 @@ def configured(tmp_path: Path) -> ControllerConfig:
 
 
 def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
-    config = configured(tmp_path)
+    config = load_example_config(tmp_path)
     data_dir = config.controller.data_dir
     written = [data_dir, data_dir / "keys", config.blob_directory, Path(config.log.archive_dir or data_dir / "archive")]
-    ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
-    assert ran.returncode == 0, ran.stderr
+    result = write_in_sandbox(CONTROLLER, tmp_path / "machine", *written)
+    assert result.returncode == 0, result.stderr
 
 
 def test_controller_unit_protects_keys_and_configuration(tmp_path: Path) -> None:
-    config = configured(tmp_path)
+    config = load_example_config(tmp_path)
     assert config.ca is not None
     assert config.tls is not None
     assert config.trust.signing_key is not None
     named = (str(config.trust.signing_key.parent), config.ca.directory, config.tls.directory)
     for read in map(Path, named):
-        ran = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
-        assert "Read-only file system" in ran.stderr
+        result = write_in_sandbox(CONTROLLER, tmp_path / "machine", read)
+        assert "Read-only file system" in result.stderr
 
 
 @pytest.mark.parametrize("unit", AGENTS, ids=lambda unit: unit.stem)
@@ -115,8 +115,8 @@ def test_agent_unit_allows_writing_state_and_certificate(unit: Path, tmp_path: P
     (start,) = re.findall(r"^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     arguments = shlex.split(start)
     state = Path(arguments[arguments.index("--state-dir") + 1])
-    ran = write_in_sandbox(unit, tmp_path / "machine", state, files.certificate.parent)
-    assert ran.returncode == 0, ran.stderr
+    result = write_in_sandbox(unit, tmp_path / "machine", state, files.certificate.parent)
+    assert result.returncode == 0, result.stderr
     denied = write_in_sandbox(unit, tmp_path / "machine", Path("/etc/souverix"))
     assert "Read-only file system" in denied.stderr
 

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from souverix.payloads.platforms import oci_architecture
-from tests.images import Blobs
-from tests.machine import Machine
-from tests.operator_shell import DOCS, commands_on
 from tests.process.ctl import Ctl
-from tests.registry import Cosign, Registry
 from tests.release.hosts.updaters.containers import OPTIONS, podman_machine, shell_layer
-from tests.small_disk import may_mount
+from tests.support.builders.images import Blobs
+from tests.support.processes.machine import Machine
+from tests.support.processes.operator_shell import DOCS, read_shell_blocks
+from tests.support.processes.registry import Cosign, Registry
+from tests.support.small_disk import can_mount
 from tools.lab.federation import LocalFederation
 from tools.lab.layers import layer
 from tools.lab.layout import DomainPlan
@@ -36,15 +36,15 @@ class Gap:
 
     def __init__(self, federation: LocalFederation, machine: Machine, directory: Path) -> None:
         self.federation, self.machine, self._directory = federation, machine, directory
-        self.top, self.zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
+        self.root, self.zone = Ctl.at(federation, TOP), Ctl.at(federation, ZONE)
         self._trips = 0
 
     def carry(self, source: Ctl, to: str) -> str:
-        """Exports a bundle and imports it. Returns what `bundle inspect` says of it."""
+        """Exports and imports a bundle. Returns the output of `bundle inspect`."""
         stick = self._new_stick()
         source("bundle", "export", "--to", f"{to}-control", "--out", str(stick))
         files = [str(file) for file in stick.iterdir()]
-        (self.top if to == TOP else self.zone)("bundle", "import", *files)
+        (self.root if to == TOP else self.zone)("bundle", "import", *files)
         return source("bundle", "inspect", *files).out
 
     def start_node(self, public_key: str) -> None:
@@ -66,10 +66,10 @@ class Gap:
         # The relay is a node, too. While its architecture is unknown, bundles have all platforms.
         wait_until(lambda: self.twin(RELAY).get("inventory"), "the relay's own node")
 
-    def play(self, registry: Registry) -> str:
+    def run_guide(self, registry: Registry) -> str:
         """Runs the page's commands. Returns what they print."""
         stick, printed = self._new_stick(), []
-        for ctl, block in zip((self.top, self.zone), commands_on(PAGE), strict=True):
+        for ctl, block in zip((self.root, self.zone), read_shell_blocks(PAGE), strict=True):
             for line in block.replace("registry.example.org", registry.address).splitlines():
                 line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
                 done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
@@ -95,7 +95,7 @@ class Gap:
         return self.component()
 
     def running(self) -> str:
-        """What the container itself finds in its image."""
+        """Returns the image content that the running container sees."""
         return self.machine.call("podman", "exec", "web", "cat", "/what").stdout
 
     def _new_stick(self) -> Path:
@@ -105,7 +105,7 @@ class Gap:
 
 @pytest.fixture
 def gap(tmp_path: Path) -> Iterator[Gap]:
-    if not may_mount(tmp_path):
+    if not can_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     plans = [
         DomainPlan(TOP, kind="global", level="global", log="sqlite"),
@@ -114,10 +114,10 @@ def gap(tmp_path: Path) -> Iterator[Gap]:
     federation = LocalFederation(tmp_path / "federation", plans)
     with podman_machine(tmp_path) as machine, federation:
         federation.start_all()
-        made = Gap(federation, machine, tmp_path)
-        made.carry(made.top, ZONE)
+        gap = Gap(federation, machine, tmp_path)
+        gap.carry(gap.root, ZONE)
         federation.wait_for_authority(ZONE)
-        yield made
+        yield gap
 
 
 def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_it(
@@ -136,7 +136,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.carry(gap.zone, TOP)
     reference, image_id = push("2.0", "signed")
     cosign.sign(reference, 3)
-    printed = gap.play(registry)
+    printed = gap.run_guide(registry)
     push("2.0", "moved")
     assert f"image web 2.0 for {OWN}: 5 of its 5 payloads" in printed
     assert f"for {OTHER}:" not in printed
@@ -147,11 +147,11 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     assert image_id[:19] in described
     assert "build" in described
 
-    # The moved tag is no new 2.0, and a container that somebody makes from it is put right.
-    moved = gap.top("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
+    # The moved tag does not redefine 2.0, and a container that is created from it manually is corrected.
+    moved = gap.root("create", "image", f"{registry.address}/web:2.0", "--domain", TOP, code=2)
     assert "if the tag was moved" in moved.err
-    gap.top("set", "domain", TOP, "--drift-correction", "correct")
-    gap.carry(gap.top, ZONE)
+    gap.root("set", "domain", TOP, "--drift-correction", "correct")
+    gap.carry(gap.root, ZONE)
     by_hand = ("--name=web", "--label=souverix.version=2.0", "--tls-verify=false", *OPTIONS.split())
     gap.machine.run("podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0")
     wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
@@ -159,8 +159,8 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
     gap.carry(gap.zone, TOP)
     push("3.0", "unsigned")
-    gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
-    gap.top("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
-    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
+    gap.root("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
+    gap.root("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
+    assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.root, ZONE)
     assert "the release is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
     assert gap.running() == "signed"

@@ -11,8 +11,8 @@ from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program
-from tests.images import Blobs
-from tests.registry import Registry, run
+from tests.support.builders.images import Blobs
+from tests.support.processes.registry import Registry, run
 from tools.lab.layers import layer
 
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
@@ -64,5 +64,5 @@ def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) 
         found = {question: store.find(parse_package_query(*question)) for question in ANSWERS}
         store.close()
         for question, purls in ANSWERS.items():
-            assert [each.purl for each in found[question].versions] == purls
+            assert [version.purl for version in found[question].versions] == purls
             assert found[question].affected.tolist() == [bool(purls)]

@@ -16,7 +16,7 @@ from tests.simulation.disasters.administrator import Administrator, positions_of
 from tests.simulation.disasters.checks import Checks
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
-from tests.simulation.history import Figures
+from tests.simulation.history import Statistics
 from tests.simulation.mix import Mix, draw_kinds
 from tests.simulation.world import World
 
@@ -39,12 +39,12 @@ FAULTS_PER_PERIOD = 0.12
 TWICE = 0.3
 
 
-def play_disaster(seed: int, *, verbose: bool = False) -> Figures:
+def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
     """Simulates the disaster of one seed, and returns its numbers. Raises `InvariantViolated`."""
     fleet = DisasterFleet(World(seed, verbose=verbose))
     gc.disable()
     try:
-        _Story(fleet).play()
+        _Scenario(fleet).run()
     finally:
         gc.enable()
     fleet.history.count_pairs()
@@ -52,7 +52,7 @@ def play_disaster(seed: int, *, verbose: bool = False) -> Figures:
     return fleet.history.figures
 
 
-class _Story:
+class _Scenario:
     def __init__(self, fleet: DisasterFleet) -> None:
         self._fleet = fleet
         self._world = fleet.world
@@ -62,7 +62,7 @@ class _Story:
         self._checks = Checks(fleet, self._administrator)
         fleet.observe = self._checks.check_trust
 
-    def play(self) -> None:
+    def run(self) -> None:
         fleet, world = self._fleet, self._world
         for zone in fleet.zones:
             zone.joins_at_start = not world.happens(LATE)
@@ -87,7 +87,7 @@ class _Story:
         self._restore(backups)
 
         # The administrator may confirm at any point: before anyone is back, or when only the stolen zone is.
-        order = world.chance.sample(fleet.peers, len(fleet.peers))
+        order = world.rng.sample(fleet.peers, len(fleet.peers))
         early = world.between(0, len(order))
         for peers in (order[:early], order[early:]):
             for peer in peers:
@@ -115,7 +115,7 @@ class _Story:
         self._settle()
         leader = leader_of(self._fleet.victim)
         if is_recovering(leader.state, leader.identity) and any(
-            each.is_undone(leader.state) for each in self._administrator.withdrawals
+            withdrawal.is_undone(leader.state) for withdrawal in self._administrator.withdrawals
         ):
             self._run(partial(self._administrator.confirm, positions))
 
@@ -123,7 +123,7 @@ class _Story:
         """Returns the backups of the controllers that will be restored, and the victim's stream positions."""
         fleet = self._fleet
         lost = [c for c in fleet.controllers if c is fleet.victim or self._world.happens(ALSO_RESTORED)]
-        backups = {each: fleet.backups.take(each) for each in lost}
+        backups = {controller: fleet.backups.take(controller) for controller in lost}
         return backups, positions_of(leader_of(fleet.victim).state)
 
     def _change_membership(self) -> None:
@@ -132,7 +132,7 @@ class _Story:
         self._work(*(partial(administrator.join, z) for z in fleet.zones if self._is_unknown(z)))
         for _ in range(world.between(1, 3)):
             if world.happens(0.3):
-                fleet.disconnect(world.chance.choice(fleet.peers))
+                fleet.disconnect(world.rng.choice(fleet.peers))
             self._work(administrator.withdraw_trust)
             if world.happens(0.8):
                 self._settle()

@@ -39,24 +39,26 @@ class _Bundle(NamedTuple):
 
 
 class AirGaps:
-    """Plays the history on a fleet that is at rest and has finished its rollouts. Raises `InvariantViolated`."""
+    """Runs the history on a fleet that is at rest and has finished its rollouts. Raises `InvariantViolated`."""
 
     def __init__(self, rollouts: Rollouts) -> None:
         self._rollouts, self._users, self._world = rollouts, rollouts.users, rollouts.fleet.world
-        self._pick, self._tree = self._world.chance.choice, rollouts.replica().state.authority
+        self._pick, self._tree = self._world.rng.choice, rollouts.replica().state.authority
         self._bundles: list[_Bundle] = []
         self._nodes: list[Node] = []
         #: The top domains of the sites, parents first.
         self._sites: list[str] = []
 
-    def play(self, version: int) -> None:
-        """Plays the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
+    def run(self, version: int) -> None:
+        """Runs the history with a good `version`. Rollouts may be stopped afterwards, but only at their owners."""
         world, rollouts = self._world, self._rollouts
-        domains = [each for each in self._tree.list_subtree(ROOT) if self._is_self_managed(each)]
-        if not (zones := [each for each in domains if each != ROOT]):
+        domains = [
+            other_domain for other_domain in self._tree.list_subtree(ROOT) if self._is_self_managed(other_domain)
+        ]
+        if not (zones := [domain for domain in domains if domain != ROOT]):
             return
-        chosen = world.chance.sample(zones, min(len(zones), self._pick((1, 1, 2))))
-        self._sites = [each for each in zones if each in chosen]
+        chosen = world.rng.sample(zones, min(len(zones), self._pick((1, 1, 2))))
+        self._sites = [zone for zone in zones if zone in chosen]
         self._start_policy(domains, version)
 
         self._release(self._pick(VALUES))
@@ -86,16 +88,16 @@ class AirGaps:
         """Returns whether every domain of a subtree is its own master-of-record, as in a real site."""
         fleet, state = self._rollouts.fleet, self._rollouts.replica().state
         return domain == ROOT or all(
-            (controller := fleet.controller_of_domain.get(each)) is not None
-            and self._tree.is_master_of_record(controller.name, each)
-            and not is_hidden_by_collision(state, each)
-            for each in self._tree.list_subtree(domain)
+            (controller := fleet.controller_of_domain.get(other_domain)) is not None
+            and self._tree.is_master_of_record(controller.name, other_domain)
+            and not is_hidden_by_collision(state, other_domain)
+            for other_domain in self._tree.list_subtree(domain)
         )
 
     def _start_policy(self, domains: Sequence[str], version: int) -> None:
         world, users, pick = self._world, self._users, self._pick
-        remote = [each for each in domains if self._is_in_site(each)]
-        connected = [each for each in domains if each not in remote]
+        remote = [domain for domain in domains if self._is_in_site(domain)]
+        connected = [domain for domain in domains if domain not in remote]
         places = [*self._sites, *(pick(remote) for _ in range(world.between(1, 3)))]
         if not world.happens(SITES_ONLY):
             places = [pick(connected), pick(connected), *places]
@@ -133,7 +135,7 @@ class AirGaps:
             (3, lambda: self._bundles.append(self._export(site, parent))),
         )
         weights, calls = zip(*actions, strict=True)
-        self._world.chance.choices(calls, weights)[0]()
+        self._world.rng.choices(calls, weights)[0]()
         # A bundle stays available after its import, and may never be picked.
         if self._bundles and self._world.happens(0.6):
             self._import(pick((self._bundles[-1], pick(self._bundles))))

@@ -93,7 +93,7 @@ class StolenHost(Controller):
 
     def _list_missing_batches(self, peer: Replica) -> list[tuple[StreamId, event_pb2.EventBatch]]:
         commits = self.process.commits(0, len(self.log.commits))
-        batches = ((stream_from_message(batch.stream), batch) for each in commits for batch in each.batches)
+        batches = ((stream_from_message(batch.stream), batch) for commit in commits for batch in commit.batches)
         return [(at, batch) for at, batch in batches if batch.signature.sequence > peer.state.received(at)]
 
     def _list_own_missing_batches(self, peer: Replica) -> list[event_pb2.EventBatch]:
@@ -114,7 +114,7 @@ class StolenHost(Controller):
             event = event_pb2.Event.FromString(batch.events[-1])
             event.principal = f"{THIEF}altered"
             placeholders = (PRUNED_EVENT, build_placeholder(batch.events[0]))
-            altered.events[0] = self.fleet.world.chance.choice(placeholders)
+            altered.events[0] = self.fleet.world.rng.choice(placeholders)
             altered.events[-1] = event.SerializeToString()
         self.fleet.history.theft.altered_streams.update(batches)
         return list(batches.values())

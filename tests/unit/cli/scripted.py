@@ -1,6 +1,4 @@
-"""A controller with scripted answers on a real socket, and runs of the command line with it. Calls without a scripted
-answer end in UNIMPLEMENTED.
-"""
+"""Runs the CLI against a controller with scripted replies. Calls without a scripted reply fail with UNIMPLEMENTED."""
 
 from __future__ import annotations
 
@@ -26,8 +24,8 @@ from souverix.v1 import node_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Fail:
-    """An answer that ends the call with a status."""
+class ErrorReply:
+    """A reply that fails the call with a status."""
 
     code: grpc.StatusCode
     message: str = "scripted"
@@ -58,12 +56,12 @@ class Fail:
 
 
 @dataclass(frozen=True, slots=True)
-class Silence:
-    """An answer that never comes."""
+class NoReply:
+    """Makes the call hang without a reply."""
 
 
-Answer = Message | Fail | Silence
-# The answers of one call: one, or those of a stream in order.
+Answer = Message | ErrorReply | NoReply
+# The replies to one call: a single reply, or a stream's replies in order.
 Turn = Answer | Sequence[Answer]
 
 
@@ -150,9 +148,9 @@ async def _count_no_nodes(request: bytes, context: Any) -> node_pb2.CountNodesRe
 
 
 async def _give(answer: Answer, context: Any) -> Message:
-    if isinstance(answer, Silence):
+    if isinstance(answer, NoReply):
         await asyncio.Event().wait()
-    if isinstance(answer, Fail):
+    if isinstance(answer, ErrorReply):
         await context.abort_with_status(answer.status())
     if not isinstance(answer, Message):
         raise AssertionError(f"{answer} is no message")
@@ -160,7 +158,7 @@ async def _give(answer: Answer, context: Any) -> Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
+class CliResult:
     """The result of a run."""
 
     exit_code: int
@@ -168,8 +166,8 @@ class Ran:
     err: str
 
 
-async def ctl(*arguments: str) -> Ran:
-    """Runs the command line in this process, with its output as in a pipe."""
+async def ctl(*arguments: str) -> CliResult:
+    """Runs the CLI in this process, and captures its output as a pipe would."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         exit_code = await asyncio.to_thread(run, arguments)
@@ -178,10 +176,10 @@ async def ctl(*arguments: str) -> Ran:
         stream.flush()
         stream.seek(0)
         texts.append(stream.read())
-    return Ran(exit_code, *texts)
+    return CliResult(exit_code, *texts)
 
 
-def verbs_of(group: click.Group) -> dict[str, click.Command]:
+def load_verbs(group: click.Group) -> dict[str, click.Command]:
     """The verbs of a group by name, loaded as they are when they are used."""
     context = click.Context(group)
     found = {}
@@ -193,7 +191,7 @@ def verbs_of(group: click.Group) -> dict[str, click.Command]:
 
 
 async def completions(line: str, typed: str) -> list[str]:
-    """What a shell offers for a word that begins with `typed`, after the words of `line`."""
+    """Returns the shell completions for the prefix `typed`, after the words in `line`."""
     shell = ShellComplete(program, {}, PROGRAM, "")
     offered = await asyncio.to_thread(shell.get_completions, line.split(), typed)
     return [item.value for item in offered]

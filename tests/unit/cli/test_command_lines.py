@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.program import program
-from tests.command_lines import ANY, misused
+from tests.support.command_lines import ANY, find_unknown_word
 
 ROOT = Path(__file__).resolve().parents[3]
 #: A call that mentions one of these names does not run `souverixctl`.
@@ -45,7 +45,7 @@ def test_command_lines_in_text_are_valid(place: str) -> None:
         (str(path.relative_to(ROOT)), " ".join(words))
         for path in files
         for words in lines_in(path)
-        if misused(program, words)
+        if find_unknown_word(program, words)
     ]
     assert not wrong
 
@@ -54,13 +54,13 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
     """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call) and OTHER_PROGRAMS & {
-            each.id for each in ast.walk(node) if isinstance(each, ast.Name)
+            child.id for child in ast.walk(node) if isinstance(child, ast.Name)
         }:
             continue
         if isinstance(node, ast.Call | ast.Tuple):
             items = node.args if isinstance(node, ast.Call) else node.elts
             words = [
-                each.value if isinstance(each, ast.Constant) and isinstance(each.value, str) else ANY for each in items
+                item.value if isinstance(item, ast.Constant) and isinstance(item.value, str) else ANY for item in items
             ]
             while words[:1] == [ANY]:
                 del words[0]
@@ -71,9 +71,14 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
 def test_arguments_in_slow_tests_are_valid() -> None:
     files = [
         path
-        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/process/*.py"), *ROOT.glob("tests/release/**/*.py")]
+        for path in [
+            *ROOT.glob("tests/*.py"),
+            *ROOT.glob("tests/support/**/*.py"),
+            *ROOT.glob("tests/process/*.py"),
+            *ROOT.glob("tests/release/**/*.py"),
+        ]
         if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and path.parent.name != "console"
     ]
     found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
     assert len(found) > 100
-    assert not [each for each in found if misused(program, each[2]) not in (None, "--no-such-option")]
+    assert not [entry for entry in found if find_unknown_word(program, entry[2]) not in (None, "--no-such-option")]

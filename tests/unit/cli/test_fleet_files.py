@@ -16,13 +16,13 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import BadInput
 from souverix.manual_changes import OWNER_LABEL
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, receipt_pb2, rollout_pb2
-from tests.components import app, running_app
+from tests.support.builders.components import app, running_app
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
 UPDATED = policy_pb2.UpdatePolicyResponse(receipt=RECEIPT)
-NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND)
+NOT_FOUND = ErrorReply(grpc.StatusCode.NOT_FOUND)
 
 
 def policy(name: str = "base", **spec: object) -> policy_pb2.GetPolicyResponse:
@@ -33,13 +33,13 @@ def policy(name: str = "base", **spec: object) -> policy_pb2.GetPolicyResponse:
     return policy_pb2.GetPolicyResponse(policy=held)
 
 
-def written(directory: Path, *documents: object) -> str:
+def write_documents(directory: Path, *documents: object) -> str:
     """Writes documents to one file, and returns its directory."""
     (directory / "fleet.yaml").write_text(yaml.safe_dump_all(documents))
     return str(directory)
 
 
-def declared(name: str = "base", **spec: object) -> dict[str, object]:
+def policy_document(name: str = "base", **spec: object) -> dict[str, object]:
     return {"policy": {"name": f"a1/{name}", "spec": spec}}
 
 
@@ -50,9 +50,9 @@ async def test_a_policy_document_replaces_the_whole_spec(
     controller.on(policy_pb2.PreviewPolicyRequest, policy_pb2.PreviewPolicyResponse())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     spec = {"components": {"app": {"configuration": {"tls": True}}}, "strategy": {}}
-    fleet = written(tmp_path, declared("base", **spec))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert sorted(ran.out.splitlines()) == [
+    fleet = write_documents(tmp_path, policy_document("base", **spec))
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert sorted(result.out.splitlines()) == [
         "    plan: changes no nodes",
         "    spec.components.app.configuration.tls: 1 → true",
         "    spec.priority: 5 → none",
@@ -74,7 +74,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=RECEIPT))
     document = {"name": "n1", "spec": {"tags": None}, "desiredState": {"constraints": {"minBatteryPct": 30}}}
-    await ctl("apply", "-f", written(tmp_path, {"node": document}), "--server", await serve(controller))
+    await ctl("apply", "-f", write_documents(tmp_path, {"node": document}), "--server", await serve(controller))
     (request,) = controller.requests(node_pb2.UpdateNodeRequest)
     assert request.update_mask.paths == ["desired_state.constraints.min_battery_pct", "spec.tags"]
     assert request.node.desired_state.constraints == node_pb2.Constraints(min_battery_pct=30, requires_online=True)
@@ -82,7 +82,7 @@ async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
 
 
 def test_an_older_supply_policy_file_keeps_published_pin_rotations(tmp_path: Path) -> None:
-    written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinRotations": ["YQ=="]}}})
+    write_documents(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinRotations": ["YQ=="]}}})
     _, (declaration,) = read_declarations([tmp_path])
     current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_rotations": [b"a", b"b"]})
     assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(pin_rotations=[b"a", b"b"])
@@ -104,35 +104,35 @@ async def test_applying_the_output_of_get_changes_nothing(
     for format in ("json", "yaml"):
         printed = await ctl("get", "node", "n1", "-o", format, "--server", address)
         (tmp_path / f"n1.{format}").write_text(printed.out)
-        ran = await ctl("diff", "-f", str(tmp_path / f"n1.{format}"), "--server", address)
-        assert (ran.exit_code, ran.out) == (ExitCode.OK, ""), ran.err
+        result = await ctl("diff", "-f", str(tmp_path / f"n1.{format}"), "--server", address)
+        assert (result.exit_code, result.out) == (ExitCode.OK, ""), result.err
 
 
 async def test_rejected_resource_does_not_block_the_others(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"), policy("p2"))
-    changed_meanwhile = Fail(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
+    changed_meanwhile = ErrorReply(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
     controller.on(policy_pb2.UpdatePolicyRequest, changed_meanwhile, UPDATED)
-    fleet = written(tmp_path, declared("p1", version="v1"), declared("p2", version="v1"))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.FAILED
+    fleet = write_documents(tmp_path, policy_document("p1", version="v1"), policy_document("p2", version="v1"))
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.FAILED
     sent = controller.requests(policy_pb2.UpdatePolicyRequest)
-    assert [each.policy.etag for each in sent] == ["etag of p1", "etag of p2"]
-    assert "1 change applied" in ran.err
-    assert "not applied: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
-    assert "1 of 2 changes could not be applied" in ran.err
+    assert [request.policy.etag for request in sent] == ["etag of p1", "etag of p2"]
+    assert "1 change applied" in result.err
+    assert "not applied: change policy a1/p1\nerror: ABORTED: changed meanwhile" in result.err
+    assert "1 of 2 changes could not be applied" in result.err
 
 
 async def test_unknown_outcome_is_not_reported_as_unapplied(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"))
-    controller.on(policy_pb2.UpdatePolicyRequest, Fail(grpc.StatusCode.INTERNAL))
-    fleet = written(tmp_path, declared("p1", version="v1"))
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert "outcome unknown: change policy a1/p1" in ran.err
-    assert "1 of 1 change may not have been applied" in ran.err
+    controller.on(policy_pb2.UpdatePolicyRequest, ErrorReply(grpc.StatusCode.INTERNAL))
+    fleet = write_documents(tmp_path, policy_document("p1", version="v1"))
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert "outcome unknown: change policy a1/p1" in result.err
+    assert "1 of 1 change may not have been applied" in result.err
 
 
 async def test_domains_are_created_under_their_parents_and_before_their_resources(
@@ -142,16 +142,16 @@ async def test_domains_are_created_under_their_parents_and_before_their_resource
         controller.on(getattr(module, f"Get{kind}Request"), NOT_FOUND)
         reply = getattr(module, f"Create{kind}Response")(receipt=RECEIPT)
         controller.on(getattr(module, f"Create{kind}Request"), reply)
-    fleet = written(
+    fleet = write_documents(
         tmp_path,
         {"node": {"name": "n1", "domain": "a1", "desiredState": {"policy": "base"}}},
-        declared(),
+        policy_document(),
         {"domain": {"name": "a1", "spec": {"parent": "region"}}},
         {"domain": {"name": "region", "spec": {"parent": "global"}}},
         {"owner": "team"},
     )
-    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert result.exit_code == ExitCode.OK, result.err
     requests = [call.request for call in controller.calls if call.method.startswith("Create")]
     labels = {OWNER_LABEL: "team"}
     for request in requests:
@@ -174,12 +174,12 @@ async def test_resources_of_another_owner_are_changed_only_on_request(
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     controller.on(rollout_pb2.GetRolloutRequest, rollout_pb2.GetRolloutResponse(rollout={"complete": True}))
     address = await serve(controller)
-    unchanged = written(tmp_path, declared(version="v1", labels={"a": "b"}))
+    unchanged = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}))
     assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
-    fleet = written(tmp_path, declared(version="v1", labels={"a": "b"}), {"owner": "edge"})
-    refused = await ctl("apply", "-f", fleet, "--server", address)
-    assert refused.exit_code == ExitCode.FAILED
-    assert "fleet.yaml, document 1: the resource is owned by core" in refused.err
+    fleet = write_documents(tmp_path, policy_document(version="v1", labels={"a": "b"}), {"owner": "edge"})
+    rejection = await ctl("apply", "-f", fleet, "--server", address)
+    assert rejection.exit_code == ExitCode.FAILED
+    assert "fleet.yaml, document 1: the resource is owned by core" in rejection.err
     assert not controller.requests(policy_pb2.UpdatePolicyRequest)
     taken = await ctl("apply", "-f", fleet, "--take-over", "--server", address)
     assert taken.exit_code == ExitCode.OK, taken.err
@@ -191,9 +191,9 @@ async def test_files_without_an_owner_prune_nothing(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     address = await serve(controller)
-    ran = await ctl("apply", "--prune", "-f", written(tmp_path, declared()), "--server", address)
-    assert ran.exit_code == ExitCode.USAGE
-    assert "requires the files to declare an owner" in ran.err
+    result = await ctl("apply", "--prune", "-f", write_documents(tmp_path, policy_document()), "--server", address)
+    assert result.exit_code == ExitCode.USAGE
+    assert "requires the files to declare an owner" in result.err
 
 
 async def test_a_node_in_another_domain_is_not_moved(
@@ -201,7 +201,7 @@ async def test_a_node_in_another_domain_is_not_moved(
 ) -> None:
     node = node_pb2.Node(name="nodes/n1", id="n1", domain="a2")
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
-    fleet = written(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
+    fleet = write_documents(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
     address = await serve(controller)
     shown = await ctl("diff", "-f", fleet, "--server", address)
     assert shown.exit_code == ExitCode.DIFFERENT
@@ -211,9 +211,9 @@ async def test_a_node_in_another_domain_is_not_moved(
     assert (change["action"], change["resource"]) == ("change", "node n1")
     assert change["fields"] == {"domain": {"before": "a2", "after": "a1"}}
     assert "is in domain a2, but the file specifies a1" in change["blocker"]
-    ran = await ctl("apply", "-f", fleet, "--server", address)
-    assert ran.exit_code == ExitCode.FAILED
-    assert "souverixctl set placement n1 --domain a1" in ran.err
+    result = await ctl("apply", "-f", fleet, "--server", address)
+    assert result.exit_code == ExitCode.FAILED
+    assert "souverixctl set placement n1 --domain a1" in result.err
 
 
 async def test_terminal_prompts_before_the_first_change(
@@ -222,7 +222,7 @@ async def test_terminal_prompts_before_the_first_change(
     controller.on(policy_pb2.GetPolicyRequest, policy())
     controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
     address = await serve(controller)
-    fleet = written(tmp_path, declared(version="v1"))
+    fleet = write_documents(tmp_path, policy_document(version="v1"))
     for answer, options, code, count in (
         ("n\n", (), ExitCode.INTERRUPTED, 0),
         ("y\n", (), ExitCode.OK, 1),
@@ -231,8 +231,8 @@ async def test_terminal_prompts_before_the_first_change(
         terminal = io.StringIO(answer)
         monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
         monkeypatch.setattr(sys, "stdin", terminal)
-        ran = await ctl("apply", "-f", fleet, *options, "--server", address)
-        assert ran.exit_code == code, ran.err
+        result = await ctl("apply", "-f", fleet, *options, "--server", address)
+        assert result.exit_code == code, result.err
         assert len(controller.requests(policy_pb2.UpdatePolicyRequest)) == count
 
 
@@ -261,6 +261,6 @@ def test_error_identifies_file_document_and_field(tmp_path: Path, text: str, cau
     (tmp_path / ".github").mkdir()
     (tmp_path / ".github" / "ci.yaml").write_text("on: push")
     (tmp_path / "bad.yaml").write_text(text)
-    with pytest.raises(BadInput, match=cause) as refused:
+    with pytest.raises(BadInput, match=cause) as exc_info:
         read_declarations([tmp_path])
-    assert str(tmp_path) in refused.value.message
+    assert str(tmp_path) in exc_info.value.message

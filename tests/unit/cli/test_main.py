@@ -10,32 +10,32 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import PROGRAM, program
-from tests.unit.cli.scripted import ctl, verbs_of
+from tests.unit.cli.scripted import ctl, load_verbs
 
 
 def leaves(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
     found: list[tuple[str, ...]] = []
-    for name, command in verbs_of(group).items():
+    for name, command in load_verbs(group).items():
         inner = (*path, name)
         found += leaves(command, inner) if isinstance(command, click.Group) else [inner]
     return found
 
 
 async def test_help_lists_every_exit_code() -> None:
-    ran = await ctl("--help")
+    result = await ctl("--help")
     for code in ExitCode:
-        assert f"{code.value:<3}  {code.meaning}" in ran.out
+        assert f"{code.value:<3}  {code.meaning}" in result.out
 
 
 async def test_every_verb_has_help() -> None:
     for path in leaves(program):
-        ran = await ctl(*path, "--help")
-        assert ran.exit_code == ExitCode.OK, path
-        assert "Usage: souverixctl" in ran.out, path
+        result = await ctl(*path, "--help")
+        assert result.exit_code == ExitCode.OK, path
+        assert "Usage: souverixctl" in result.out, path
 
 
 def test_command_list_summaries_match_each_verbs_help() -> None:
-    for name, verb in verbs_of(program).items():
+    for name, verb in load_verbs(program).items():
         for limit in (45, 200):  # of completion, and more than any
             listed = program.commands[name].get_short_help_str(limit)
             assert listed == verb.get_short_help_str(limit), name
@@ -45,12 +45,12 @@ def command_at(path: tuple[str, ...]) -> click.Command:
     command: click.Command = program
     for name in path:
         assert isinstance(command, click.Group)
-        command = verbs_of(command)[name]
+        command = load_verbs(command)[name]
     return command
 
 
 def examples(command: click.Command) -> list[str]:
-    """Lines of a help text that can be typed as they stand, without what the shell does with them."""
+    """Returns the runnable examples in a help text, without their shell syntax."""
     lines = [line.strip() for line in (command.help or "").splitlines()]
     typed = [line for line in lines if line.startswith(f"{PROGRAM} ")]
     return [re.split(r" [|>#] |  +#", line)[0] for line in typed]
@@ -61,24 +61,24 @@ async def test_every_help_page_has_valid_examples() -> None:
         shown = examples(command_at(path))
         assert shown or path == ("completion",)
         for example in shown:
-            ran = await ctl(*shlex.split(example)[1:])
-            if path[:1] == ("config",) and ran.exit_code == ExitCode.OK:
+            result = await ctl(*shlex.split(example)[1:])
+            if path[:1] == ("config",) and result.exit_code == ExitCode.OK:
                 continue  # It needs no server.
-            assert ran.exit_code == ExitCode.USAGE, example
-            # It ends where its server, its file or an abbreviated id is missing; wrong usage begins otherwise.
-            assert ran.err.startswith("error: "), ran.err
+            assert result.exit_code == ExitCode.USAGE, example
+            # The command fails on a missing server, file or abbreviated ID. Usage errors have a different prefix.
+            assert result.err.startswith("error: "), result.err
 
 
 async def test_the_examples_of_command_groups_use_existing_options() -> None:
     for path in sorted({leaf[:-1] for leaf in leaves(program)}):
         for example in examples(command_at(path)):
-            ran = await ctl(*shlex.split(example)[1:], "--help")
-            assert ran.exit_code == ExitCode.OK, (example, ran.err)
+            result = await ctl(*shlex.split(example)[1:], "--help")
+            assert result.exit_code == ExitCode.OK, (example, result.err)
 
 
 def test_every_option_documents_its_purpose_and_value() -> None:
     for path in leaves(program):
-        options = [each for each in command_at(path).params if isinstance(each, click.Option)]
+        options = [parameter for parameter in command_at(path).params if isinstance(parameter, click.Option)]
         for option in options:
             assert option.help, (path, option.name)
             if not option.is_flag and not isinstance(option.type, click.Choice):
@@ -90,10 +90,10 @@ def test_every_option_documents_its_purpose_and_value() -> None:
     [(), ("get",), ("bogus",), ("get", "nothing"), ("get", "nodes", "--what"), ("-o", "xml", "get", "nodes")],
 )
 async def test_usage_errors_are_printed_to_stderr(arguments: tuple[str, ...]) -> None:
-    ran = await ctl(*arguments)
-    assert ran.exit_code == ExitCode.USAGE
-    assert ran.out == ""
-    assert "Usage: souverixctl" in ran.err
+    result = await ctl(*arguments)
+    assert result.exit_code == ExitCode.USAGE
+    assert result.out == ""
+    assert "Usage: souverixctl" in result.err
 
 
 async def test_the_version_is_printed() -> None:

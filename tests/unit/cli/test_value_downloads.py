@@ -11,7 +11,7 @@ import grpc
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import node_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+from tests.unit.cli.scripted import ErrorReply, ScriptedController, ctl
 
 CONTENT = b"a" * 1000 + b"b" * 500
 
@@ -29,15 +29,15 @@ async def test_interrupted_download_resumes(serve: Serve, controller: ScriptedCo
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(
         node_pb2.DownloadBlobRequest,
-        [piece(0, CONTENT[:1000]), Fail(grpc.StatusCode.UNAVAILABLE)],
+        [piece(0, CONTENT[:1000]), ErrorReply(grpc.StatusCode.UNAVAILABLE)],
         [piece(1000, CONTENT[1000:])],
     )
     target = tmp_path / "packages"
     address = await serve(controller)
-    ran = await ctl("get", "blob", "n1", "--out", str(target), "--server", address)
-    assert ran.exit_code == ExitCode.OK, ran.err
+    result = await ctl("get", "blob", "n1", "--out", str(target), "--server", address)
+    assert result.exit_code == ExitCode.OK, result.err
     assert target.read_bytes() == CONTENT
-    offsets = [each.offset for each in controller.requests(node_pb2.DownloadBlobRequest)]
+    offsets = [request.offset for request in controller.requests(node_pb2.DownloadBlobRequest)]
     assert offsets == [0, 1000]
     again = await ctl("get", "blob", DIGEST, "--out", str(target), "--server", address)
     assert again.exit_code == ExitCode.USAGE

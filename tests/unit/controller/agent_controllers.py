@@ -11,13 +11,13 @@ from controller.config.sections import AccessSection, AgentsSection, Connectivit
 from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import LINK_STATE
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
-from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 from tools.lab.waiting import until
 
 CONTROLLER = "global-control"
-FEATURES = tuple(each.install for each in (access, nodes, commands, attestation))
+FEATURES = tuple(feature.install for feature in (access, nodes, commands, attestation))
 
 #: Short, so that a lost connection is recorded soon.
 CONNECTIVITY = ConnectivitySection(autonomous_after_s=0.05)
@@ -25,12 +25,12 @@ CONNECTIVITY = ConnectivitySection(autonomous_after_s=0.05)
 _KEYS: dict[str, Ed25519Signer] = {}
 
 
-def key_of(node: str) -> Ed25519Signer:
+def agent_signing_key(node: str) -> Ed25519Signer:
     """Returns the key of a node's agent. It is always the same."""
     return _KEYS.setdefault(node, Ed25519Signer.generate())
 
 
-class Directory:
+class ControllerDirectory:
     """The files of one controller. If it is served again, it is the same controller with a new leader. With
     `certificates` it uses TLS.
     """
@@ -44,12 +44,12 @@ class Directory:
         path.mkdir(parents=True, exist_ok=True)
 
     @contextlib.asynccontextmanager
-    async def served(self, replica: str = "r1", *, standby: bool = False) -> AsyncIterator[Controller]:
+    async def serve(self, replica: str = "r1", *, standby: bool = False) -> AsyncIterator[Controller]:
         """Serves a replica. Unless it is a `standby`, it is leader and has its bootstrap record."""
         tls = None
         if self.certificates is not None:
             tls = TlsSection(str(self.certificates.controller(ROOT).certificate.parent))
-        config = config_of(
+        config = build_controller_config(
             CONTROLLER,
             ROOT,
             self.path / replica,

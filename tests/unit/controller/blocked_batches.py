@@ -15,7 +15,7 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import audit_pb2, controller_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 ZONE_STREAM = StreamId("zone", Origin("zone-control", "1"), Lane.AUDIT)
 ACCEPT, DISCARD = controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD
@@ -23,7 +23,7 @@ ACCEPT, DISCARD = controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DEC
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield await federation.start_root()
 
 
@@ -54,7 +54,9 @@ async def blocked_batch(root: Controller, request: pytest.FixtureRequest) -> eve
     return batch
 
 
-async def decide(root: Controller, batch: event_pb2.EventBatch, decision: controller_pb2.BatchDecision) -> None:
+async def write_batch_decision(
+    root: Controller, batch: event_pb2.EventBatch, decision: controller_pb2.BatchDecision
+) -> None:
     body = records_pb2.UnappliedBatchDecision(
         controller=batch.stream.controller,
         domain=batch.stream.domain,

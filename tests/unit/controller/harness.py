@@ -33,9 +33,9 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind, get_domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.certificates import CertificateTree
-from tests.clock import Clock
-from tests.federation_fixture import ROOT, genesis_of
+from tests.support.builders.certificates import CertificateTree
+from tests.support.clock import Clock
+from tests.support.fakes.memory_controller import ROOT, sign_test_genesis
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.channels import open_channel
 from tools.lab.stubs import Stub
@@ -52,12 +52,12 @@ def as_caller(principal: str = "user:alice") -> Caller:
     return Caller(principal, "ipv4:127.0.0.1:50000")
 
 
-def client_tls(shown: Credentials) -> ClientTls:
+def client_tls(presented: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.from_credentials(shown, get_domain_dns_name((ROOT,), shown.identity.trust_domain))
+    return ClientTls.from_credentials(presented, get_domain_dns_name((ROOT,), presented.identity.trust_domain))
 
 
-def config_of(
+def build_controller_config(
     name: str, domain: str, directory: Path, root_key: bytes, replica: str = "r1", **sections: Any
 ) -> ControllerConfig:
     """Returns the settings of a controller that listens on any free port."""
@@ -215,14 +215,14 @@ class Controller:
         return Clock.running()
 
     async def idle(self) -> None:
-        """Waits until it has done all that it can do without time passing."""
+        """Waits until the controller is idle, without advancing the clock."""
         await self.clock.idle()
 
     # Calls.
 
     @property
     def scripted(self) -> ScriptedLinks:
-        """Its links, if they are scripted."""
+        """The controller's links, which must be scripted."""
         assert self._scripted is not None
         return self._scripted
 
@@ -237,12 +237,12 @@ class Controller:
         assert self.certificates is not None
         return self.certificates.leaf(domain, kind, name, **validity).read()
 
-    def channel_as(self, shown: Credentials | None) -> grpc.aio.Channel:
+    def channel_as(self, presented: Credentials | None) -> grpc.aio.Channel:
         """Returns a channel with a certificate, or the one of `stub`."""
-        return self.channel if shown is None else self._open_channel(shown)
+        return self.channel if presented is None else self._open_channel(presented)
 
-    def _open_channel(self, shown: Credentials | None) -> grpc.aio.Channel:
-        channel = open_channel(self.address, (), client_tls(shown) if shown else None)
+    def _open_channel(self, presented: Credentials | None) -> grpc.aio.Channel:
+        channel = open_channel(self.address, (), client_tls(presented) if presented else None)
         self._stack.push_async_callback(channel.close)
         return channel
 
@@ -265,7 +265,7 @@ class Controller:
 
     async def write_genesis(self, root_signer: Ed25519Signer) -> None:
         """Begins a federation with this controller at its root."""
-        genesis = genesis_of(root_signer, self.name, self.signer)
+        genesis = sign_test_genesis(root_signer, self.name, self.signer)
         await self.write(Key(ROOT, f"domains/{ROOT}", GENESIS), genesis, f"controller:{self.name}")
 
     async def create_node(self, node: str, domain: str = ROOT, epoch: int = 1) -> None:
@@ -311,8 +311,8 @@ class Controller:
             )
         )
 
-    async def state_authority(self, domain: str) -> None:
-        """Declares which of its `certificates` is the certificate authority of a domain."""
+    async def publish_ca(self, domain: str) -> None:
+        """Publishes a domain's CA from `certificates`."""
         assert self.certificates is not None
         known = to_der(self.certificates.authorities[domain].certificate)
         record = records_pb2.CertificateAuthority(domain=domain, certificates=[known])
@@ -328,7 +328,7 @@ class Controller:
                     assert receipt in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE), receipt
             offset += len(commits)
 
-    # Its state.
+    # State inspection.
 
     def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         """Returns the value of a record, or None."""
@@ -340,7 +340,7 @@ class Controller:
         records = [item.write.body() for item in self.state.audits]
         return [record for record in records if record.action == action]
 
-    def knows(self, domain: str, policy: str) -> bool:
+    def has_policy(self, domain: str, policy: str) -> bool:
         """Returns whether a policy has arrived here."""
         return f"policies/{policy}" in set(self.state.iter_subjects(domain, "policies"))
 

@@ -26,8 +26,8 @@ from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.handshake import VERSIONS
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import domain_pb2
-from tests.processes import free_port
-from tests.sync_frames import Unpacker
+from tests.support.processes.starter import free_port
+from tests.support.sync_frames import Unpacker
 from tests.unit.controller.harness import Controller, as_caller
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -57,7 +57,7 @@ class TreeController(Controller):
             del self.unregistered[0]
 
 
-class Tree:
+class ControllerTree:
     """Controllers by domain, each `<domain>-control`; the root is "global"."""
 
     def __init__(self, directory: Path) -> None:
@@ -114,7 +114,7 @@ class Tree:
         return place
 
     async def start(self) -> None:
-        """Starts all, parents first, and waits until each knows its place in the tree."""
+        """Starts all controllers, parents first, and waits until each knows its position in the tree."""
         for place in self.places.values():
             await place.start()
         for place in self.places.values():
@@ -130,16 +130,16 @@ class Tree:
 
 
 @contextlib.asynccontextmanager
-async def tree_in(directory: Path) -> AsyncIterator[Tree]:
+async def run_controller_tree(directory: Path) -> AsyncIterator[ControllerTree]:
     """Runs a tree while the block runs."""
-    tree = Tree(directory)
+    tree = ControllerTree(directory)
     try:
         yield tree
     finally:
         await tree.stop()
 
 
-class PlayedChild:
+class ScriptedChild:
     """A child whose frames a test sends."""
 
     def __init__(self, place: Controller, controller: str, domain: str) -> None:
@@ -152,7 +152,7 @@ class PlayedChild:
     async def send(self, **frame: Any) -> None:
         await self.call.write(sync_pb2.ConnectRequest(frame=sync_pb2.Frame(**frame)))
 
-    async def greet(self, *, credit_bytes: int = 1 << 20, **fields: Any) -> None:
+    async def handshake(self, *, credit_bytes: int = 1 << 20, **fields: Any) -> None:
         """Sends the handshake."""
         fields = {
             "versions": VERSIONS,
@@ -165,7 +165,7 @@ class PlayedChild:
 
     async def compare(self, **fields: Any) -> None:
         """Handshake and comparison, as a child without any events."""
-        await self.greet(**fields)
+        await self.handshake(**fields)
         await self.receive("hello")
         await self.send(have_digests=sync_pb2.HaveDigests(last=True))
         await self.receive("have_digests")

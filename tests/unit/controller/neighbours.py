@@ -33,9 +33,9 @@ from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
-from tests.components import running_app
-from tests.memory_channel import MemoryLink
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.support.builders.components import running_app
+from tests.support.fakes.memory_channel import MemoryLink
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
 MARK = "property-of-b"
@@ -57,7 +57,7 @@ SBOM = json.dumps(
     }
 ).encode()
 
-#: The people of zone A, each named after their role.
+#: The users of zone A, each named after their role.
 ROLES = {
     "viewer": options_pb2.ROLE_VIEWER,
     "operator": options_pb2.ROLE_OPERATOR,
@@ -67,7 +67,7 @@ ROLES = {
 #: The version to which global pins the nodes with the tag "pinned".
 PINNED_VERSION = "1-pinned"
 
-#: The methods that people may call, by name.
+#: The methods that users may call, by name.
 METHODS = {
     method.name: method
     for module in API_MODULES
@@ -76,7 +76,7 @@ METHODS = {
     if service.full_name.startswith("souverix.v1.")
 }
 
-#: A stream that does not end by itself is read for so many seconds.
+#: How long to read a stream that never closes, in seconds.
 STREAM_S = 0.03
 
 
@@ -86,8 +86,8 @@ def request_for(method: str, fields: dict[str, Any]) -> Any:
 
 
 @dataclass
-class Answer:
-    """All that a caller learns from a call."""
+class CallOutcome:
+    """Everything that a call reveals to its caller."""
 
     replies: list[Any] = field(default_factory=list)
     #: The status and its details. Empty: the call succeeded.
@@ -101,15 +101,15 @@ class Answer:
 class Neighbours:
     """The running federation."""
 
-    def __init__(self, tree: Tree, link: MemoryLink) -> None:
+    def __init__(self, tree: ControllerTree, link: MemoryLink) -> None:
         self.tree = tree
         self._link = link
         self._numbers = itertools.count()
         self.is_cut = False
 
-    async def call(self, who: str, at: str, method: str, request: Message) -> Answer:
+    async def call(self, who: str, at: str, method: str, request: Message) -> CallOutcome:
         """Calls the controller of a domain as a user."""
-        kind, answer = METHODS[method], Answer()
+        kind, answer = METHODS[method], CallOutcome()
         is_endless = method.startswith(("Watch", "Sync"))
         call = getattr(self.tree[at].stub, method)(
             iter([request]) if kind.client_streaming else request,
@@ -124,7 +124,7 @@ class Neighbours:
         return answer
 
     async def as_root(self, at: str, method: str, **fields: Any) -> Any:
-        """Makes a call of the fleet-admin that must succeed, and returns the first reply."""
+        """Calls a method as the fleet-admin, asserts success, and returns the first reply."""
         answer = await self.call("root", at, method, request_for(method, fields))
         assert not answer.refusal, f"{method} of the fleet-admin at {at}: {answer.refusal}"
         return answer.replies[0]
@@ -148,7 +148,7 @@ class Neighbours:
         )
 
     async def heal(self) -> None:
-        """Lets zone A reach the region again."""
+        """Reconnects zone A to the region."""
         self._link.heal()
         self.is_cut = False
         zone = self.tree["zone-a"]
@@ -160,16 +160,16 @@ class Neighbours:
         await until(is_linked, "the session of zone A")
 
     async def sync(self) -> None:
-        """Returns when a new write has crossed each link that is not cut, in both directions."""
+        """Waits until a new write has crossed each connected link in both directions."""
         zones = ["zone-b"] if self.is_cut else ["zone-a", "zone-b"]
-        for _ in range(2):  # Controllers answer to what arrives, such as with the record of a conflict.
+        for _ in range(2):  # Receiving events can cause more writes, such as conflict records.
             probe = f"probe-{next(self._numbers)}"
             for domain in ("global", *zones):
                 fields = {"domain": domain, "policy_id": probe, "spec": {"tags": ["no-node"]}}
                 await self.as_root(domain, "CreatePolicy", **fields)
             ways = [way for zone in zones for way in ((zone, "global"), ("global", zone))]
             await until(
-                lambda probe=probe, ways=ways: all(self.tree[to].knows(of, probe) for of, to in ways),  # type: ignore[misc]
+                lambda probe=probe, ways=ways: all(self.tree[to].has_policy(of, probe) for of, to in ways),  # type: ignore[misc]
                 f"a write over each link: {ways}",
             )
 
@@ -193,16 +193,18 @@ class Neighbours:
                     fields["view"] = "NODE_VIEW_FULL"
                 reply = await self.as_root(at, f"List{kind}", **fields)
                 listed = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
-                view[f"{kind} at {at}"] = {each.name: each.spec for each in listed if "/probe-" not in each.name}
+                view[f"{kind} at {at}"] = {
+                    policy.name: policy.spec for policy in listed if "/probe-" not in policy.name
+                }
             revisions = await self.as_root(at, "ListPolicyRevisions", name="domains/zone-b/policies/one")
             view[f"revisions at {at}"] = list(revisions.revisions)
             commands = (await self.as_root(at, "ListCommands", domain="zone-b")).commands
-            view[f"commands at {at}"] = {each.name: each.etag for each in commands}
+            view[f"commands at {at}"] = {command.name: command.etag for command in commands}
         for at in ("region", "zone-b"):
             for kind, content in (("Payload", PAYLOAD), ("Blob", BLOB), ("Blob", SBOM)):
                 request = request_for(f"Download{kind}", {"digest": sha256_digest(content)})
                 answer = await self.call("root", at, f"Download{kind}", request)
-                assert b"".join(each.data for each in answer.replies) == content, answer.refusal
+                assert b"".join(reply.data for reply in answer.replies) == content, answer.refusal
         return view
 
     async def write(self, at: str, key: Key, body: Message) -> None:
@@ -276,7 +278,7 @@ class Neighbours:
         for name, spec in policies.items():
             await self.as_root("global", "CreatePolicy", domain="global", policy_id=name, spec=spec)
         await self.sync()
-        # The operator was an admin. The zone edited his binding during a cut, and the region demoted him later.
+        # The operator was an admin. The zone edited that binding during a partition, and the region then demoted it.
         await self.cut()
         key = Key("zone-a", "bindings/operator", ROLE_BINDING)
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):
@@ -289,9 +291,9 @@ class Neighbours:
 
 
 @contextlib.asynccontextmanager
-async def neighbours_in(directory: Path) -> AsyncIterator[Neighbours]:
+async def run_neighbours(directory: Path) -> AsyncIterator[Neighbours]:
     """Runs the federation while the block runs."""
-    async with tree_in(directory) as tree:
+    async with run_controller_tree(directory) as tree:
         tree.add("global")
         link = MemoryLink(tree.add("region", "global").address)
         tree.add("zone-a", "region", dial=link.address)

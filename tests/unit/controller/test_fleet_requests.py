@@ -21,10 +21,10 @@ from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, enrollment_pb2, node_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.linked_federation import run_controller_tree
 
 NODE_COUNT = 30
 MAX_VISITED = 8
@@ -36,7 +36,7 @@ DOMAINS = ("zone-b", "zone")
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         root, zones = tree.add(ROOT), [tree.add(domain, ROOT) for domain in DOMAINS]
         await tree.start()
         for number in range(NODE_COUNT):
@@ -60,7 +60,7 @@ async def test_listing_enrollments_reads_only_the_listed_ones(
 ) -> None:
     visits = Visits(monkeypatch, root)
     request = enrollment_pb2.ListEnrollmentsRequest(stages=["ENROLLMENT_STAGE_PENDING"])
-    assert [each.node for each in (await root.stub.ListEnrollments(request)).enrollments] == ["n0"]
+    assert [enrollment.node for enrollment in (await root.stub.ListEnrollments(request)).enrollments] == ["n0"]
     assert await visits.count() <= MAX_VISITED
 
     request, names = enrollment_pb2.ListEnrollmentsRequest(page_size=4), list[str]()

@@ -14,19 +14,19 @@ from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
 from federation.rules.root_key_rotation import sign_rotation
 from souverix.v1 import authority_pb2, signing_key_pb2
-from tests.federation_fixture import ROOT
-from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, build_controller_config
 
-FEATURES = tuple(each.install for each in (peers, domains, rollouts, conflicts, audit))
+FEATURES = tuple(feature.install for feature in (peers, domains, rollouts, conflicts, audit))
 
 
-class Federation:
-    """Controllers below one root key."""
+class UnlinkedFederation:
+    """Controllers that share one root key."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
-        #: What the controllers that are added from now on have installed.
+        #: The features to install in controllers that are added later.
         self.features: Sequence[Feature] = FEATURES
         self.controllers: dict[str, Controller] = {}
 
@@ -36,11 +36,11 @@ class Federation:
         await root.write_genesis(self.root)
         return root
 
-    async def rotate_root(self, top: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootKeyRotation]:
+    async def rotate_root(self, root: Controller, new: Ed25519Signer) -> list[signing_key_pb2.RootKeyRotation]:
         """Replaces the first root key, with a call to the API. Returns the chain."""
-        chain = [sign_rotation([], top.state.keys.roots.genesis_hash, self.root, new)]
+        chain = [sign_rotation([], root.state.keys.roots.genesis_hash, self.root, new)]
         request = signing_key_pb2.PublishRootChainRequest(chain=signing_key_pb2.RootChain(rotations=chain))
-        await top.api.publish_root_chain(request, as_caller())
+        await root.api.publish_root_chain(request, as_caller())
         return chain
 
     async def start_below(
@@ -61,7 +61,7 @@ class Federation:
     def add(self, name: str, domain: str, parent: str = "") -> Controller:
         """Adds a controller, without starting it. `parent` is the name of its parent."""
         above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
-        config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
+        config = build_controller_config(name, domain, self.directory / name, self.root.public_key, parent=above)
         controller = Controller(config, Ed25519Signer.generate(), self.features, scripted=ScriptedLinks())
         controller.scripted.controllers = self.controllers
         self.controllers[name] = controller
@@ -81,9 +81,9 @@ class Federation:
 
 
 @contextlib.asynccontextmanager
-async def federation_in(directory: Path) -> AsyncIterator[Federation]:
+async def run_unlinked_federation(directory: Path) -> AsyncIterator[UnlinkedFederation]:
     """Runs a federation while the block runs."""
-    federation = Federation(directory)
+    federation = UnlinkedFederation(directory)
     try:
         yield federation
     finally:

@@ -58,8 +58,8 @@ enrollment = "open"
 """
 
 
-def loaded(directory: Path, text: str) -> ControllerConfig:
-    """Returns the configuration that a controller reads from a text."""
+def load_config_text(directory: Path, text: str) -> ControllerConfig:
+    """Parses a string as a controller's configuration file."""
     path = directory / "controller.toml"
     path.write_text(text)
     return load_config(path)

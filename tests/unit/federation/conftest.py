@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.federation_fixture import ROOT, MemoryController, root_controller
-from tests.unit.federation.revoked_tree import Tree
+from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
+from tests.unit.federation.revoked_tree import CompromisedTree
 
 
 @pytest.fixture
@@ -17,12 +17,12 @@ def root() -> MemoryController:
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
     """A region whose domain is declared. It has not received that yet."""
-    made = MemoryController("region-a-control", "region-a", root.root_signer)
-    root.declare("region-a", ROOT, made)
-    return made
+    controller = MemoryController("region-a-control", "region-a", root.root_signer)
+    root.declare("region-a", ROOT, controller)
+    return controller
 
 
 @pytest.fixture
-def tree() -> Tree:
+def tree() -> CompromisedTree:
     """A root, a region and a zone."""
-    return Tree()
+    return CompromisedTree()

@@ -10,19 +10,19 @@ from federation.writes.moves import MovePhase
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.internal.v1.records_pb2 import Placement
 from souverix.v1.node_pb2 import ActualState
-from tests.components import running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.builders.components import running_app
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 NODE, REPORT = "nodes/n1", ActualState(components=running_app("1.0"))
 
 
-class Site:
-    """The zone below region a has a node, and has stopped writing to move below the root. The root has none of it."""
+class MovingSite:
+    """A zone with one node, which has stopped writing to move from region a to the root. The root lacks its data."""
 
     def __init__(self) -> None:
         self.root = root = root_controller()
-        self.region = controller_below(root, "a-control", "a")
-        self.zone = zone = controller_below(self.region, "zone-control", "zone")
+        self.region = child_controller(root, "a-control", "a")
+        self.zone = zone = child_controller(self.region, "zone-control", "zone")
         root.receive_from(self.region)
         root.submit(lambda p: moves.start_move(p, DomainMove(source="zone", parent=ROOT, successor="new")))
         offer = MoveReply(offer=ParentOffer(controller=root.name))
@@ -40,7 +40,7 @@ class Site:
         return move
 
     def coordinate(self) -> MovePhase:
-        """Lets the root do all that is due."""
+        """Runs all pending steps at the root."""
         while True:
             if MovePhase(self.move.phase) in moves.COPYING_PHASES:
                 self.root.submit(lambda p: move_nodes(p, self.move, [NODE], lambda *_: None))
@@ -57,7 +57,7 @@ class Site:
         return successor
 
     def finish(self) -> None:
-        """Takes all steps. The region hears of none."""
+        """Completes the move without syncing with the region."""
         successor = self.successor()
         successor.receive_from(self.root)
         successor.submit(lambda p: moves.write_reply(p, self.move, MoveReply(serves={})))

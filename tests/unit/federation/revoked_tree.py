@@ -12,20 +12,20 @@ from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import controller_pb2, node_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.builders.components import app
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
-class Tree:
+class CompromisedTree:
     """A root, a region and a zone whose controller is compromised."""
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region-a-control", "region-a")
-        self.zone = controller_below(self.region, "edge-a1-control", ZONE)
+        self.region = child_controller(self.root, "region-a-control", "region-a")
+        self.zone = child_controller(self.region, "edge-a1-control", ZONE)
         self.root.receive_from(self.region)
 
     def observer(self) -> MemoryController:
@@ -33,7 +33,7 @@ class Tree:
         return MemoryController("observer", ROOT, self.root.root_signer)
 
 
-def version(state: FederationState, key: Key = POLICY) -> str:
+def winning_version(state: FederationState, key: Key = POLICY) -> str:
     winner = state.winner(key)
     return winner.body().version if winner is not None else ""
 
@@ -53,7 +53,7 @@ def batches_of(*controllers: MemoryController) -> list[event_pb2.EventBatch]:
     ]
 
 
-def taken(at: MemoryController, batch: event_pb2.EventBatch, peer: str = "a peer") -> ReceiveResult:
+def receive_batch(at: MemoryController, batch: event_pb2.EventBatch, peer: str = "a peer") -> ReceiveResult:
     def receive(proposal: Proposal) -> ReceiveResult:
         return proposal.receive(peer, batch)
 
@@ -68,11 +68,11 @@ def records(state: FederationState) -> dict[str, object]:
         "keys": sorted(grant.SerializeToString() for grant in state.keys.grants()),
         "knows": state.validity.discovered,
         "audits": sorted(item.raw for item in state.audits),
-        "applied": {s: held.applied for s, held in state.streams.items() if held.applied},
+        "applied": {s: stream_state.applied for s, stream_state in state.streams.items() if stream_state.applied},
     }
 
 
-def held_by_old_key(tree: Tree) -> event_pb2.EventBatch:
+def held_by_old_key(tree: CompromisedTree) -> event_pb2.EventBatch:
     """Returns a batch at the region that was signed with an old key, before the region knew about the new one."""
     old = tree.zone.signer
     event = event_pb2.Event(
@@ -85,14 +85,14 @@ def held_by_old_key(tree: Tree) -> event_pb2.EventBatch:
         events=[event],
         signature=sign_chain(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
-    assert taken(tree.region, batch) is ReceiveResult.ACCEPTED
+    assert receive_batch(tree.region, batch) is ReceiveResult.ACCEPTED
     tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"
     return batch
 
 
-def decide(
+def write_batch_decision(
     by: MemoryController, batch: event_pb2.EventBatch, decision_: controller_pb2.BatchDecision, **changes: object
 ) -> None:
     decision = records_pb2.UnappliedBatchDecision(

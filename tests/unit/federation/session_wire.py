@@ -20,13 +20,13 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import MemoryController, read_on
+from tests.support.fakes.memory_controller import MemoryController, continue_fork_search
 
 #: Maximum number of frames in one exchange. More mean that the two sides never finish.
 MAX_FRAMES = 10_000
 
 
-class Side:
+class SessionEnd:
     """One side: a controller, its session, and the requests of the session."""
 
     #: Number of commits that are read at once. It is small, so that short logs need several reads.
@@ -78,7 +78,7 @@ class Side:
         """The controller's hybrid clock, as a driver gives it."""
         return self.controller.clock.read(self.now_ms)
 
-    def carry_out(self, effects: Iterable[Effect]) -> None:
+    def execute_effects(self, effects: Iterable[Effect]) -> None:
         """Carries out effects, as a driver does."""
         for effect in effects:
             if isinstance(effect, Send):
@@ -88,7 +88,7 @@ class Side:
                 first = effect.first_offset
                 end = min(first + self.commits_a_reading, len(self.controller.commits))
                 commits = [self.controller.read(offset) for offset in range(first, end)]
-                self.carry_out(self.session.on_log_read(commits, self.now_ms))
+                self.execute_effects(self.session.on_log_read(commits, self.now_ms))
             elif isinstance(effect, Ingest):
                 if self.holds_ingests:
                     self.held.append(effect)
@@ -114,31 +114,31 @@ class Side:
 
     def _compare(self, answer: Any) -> None:
         assert self._comparing is not None
-        outcome = read_on(self._comparing, self.controller.read, answer)
+        outcome = continue_fork_search(self._comparing, self.controller.read, answer)
         if isinstance(outcome, sync_pb2.FindFork):
-            self.carry_out([Send(sync_pb2.Frame(find_fork=outcome))])
+            self.execute_effects([Send(sync_pb2.Frame(find_fork=outcome))])
         elif isinstance(outcome, sync_pb2.ShowBatch):
-            self.carry_out([Send(sync_pb2.Frame(show_batch=outcome))])
+            self.execute_effects([Send(sync_pb2.Frame(show_batch=outcome))])
         elif isinstance(outcome, event_pb2.EventBatch):
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
         elif outcome == fork_search.ForkResult(withheld=outcome.withheld):
             self.session.withhold(outcome.withheld)
-            self.carry_out(self.session.on_compared(self.now_ms, self.clock))
+            self.execute_effects(self.session.on_compared(self.now_ms, self.clock))
         else:
             self.comparison = outcome
 
     def _pass(self, frame: sync_pb2.Frame) -> None:
         if frame.HasField("find_fork"):
             answer = fork_search.answer_find_fork(self.controller.state, frame.find_fork)
-            found = read_on(answer, self.controller.read)
-            self.carry_out([Send(sync_pb2.Frame(fork_found=found))])
+            found = continue_fork_search(answer, self.controller.read)
+            self.execute_effects([Send(sync_pb2.Frame(fork_found=found))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_batch"):
-            shown = read_on(
+            shown = continue_fork_search(
                 fork_search.answer_show_batch(self.controller.state, frame.show_batch), self.controller.read
             )
-            self.carry_out([Send(sync_pb2.Frame(batch_shown=shown))])
+            self.execute_effects([Send(sync_pb2.Frame(batch_shown=shown))])
         elif frame.HasField("batch_shown"):
             self._compare(frame.batch_shown)
         else:
@@ -155,22 +155,22 @@ class Side:
             if result is ReceiveResult.KEY_AWAITED:
                 self.session.await_key(batch.signature.key_id)
         streams = [stream_from_message(batch.stream) for batch in effect.batches]
-        self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))
+        self.execute_effects(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()
 
     def wake(self) -> None:
-        """Tells the session that the log may have new events."""
-        self.carry_out(self.session.on_commit(self.now_ms, tree_changed=True))
-        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
+        """Notifies the session that the log may have new events."""
+        self.execute_effects(self.session.on_commit(self.now_ms, tree_changed=True))
+        self.execute_effects(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def take(self, frame: sync_pb2.Frame) -> None:
-        """Gives the session a frame."""
-        self.carry_out(self.session.on_frame(frame, self.now_ms, self.clock))
-        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
+        """Delivers a frame to the session."""
+        self.execute_effects(self.session.on_frame(frame, self.now_ms, self.clock))
+        self.execute_effects(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def tick(self) -> None:
-        """Tells the session the time."""
-        self.carry_out(self.session.tick(self.now_ms, self.clock))
+        """Ticks the session with the current time."""
+        self.execute_effects(self.session.tick(self.now_ms, self.clock))
 
     def kinds_sent(self) -> list[str]:
         """Kinds of the frames sent, in order."""
@@ -181,7 +181,7 @@ class Side:
         return [batch for frame in self.sent for batch in frame.batches.batches]
 
 
-def exchange(*sides: Side) -> None:
+def exchange_frames(*sides: SessionEnd) -> None:
     """Exchanges frames between two sides until both have nothing more to send."""
     one, other = sides
     for _ in range(MAX_FRAMES):
@@ -194,29 +194,29 @@ def exchange(*sides: Side) -> None:
     raise AssertionError(f"two sides exchanged {MAX_FRAMES} frames and were not done")
 
 
-def opened(
+def open_session(
     child: MemoryController,
     parent: MemoryController,
     child_settings: dict[str, object] | None = None,
     parent_settings: dict[str, object] | None = None,
-) -> tuple[Side, Side]:
+) -> tuple[SessionEnd, SessionEnd]:
     """Returns the two sides of a new session, after the first handshake message."""
-    below = Side(child, parent, PeerRole.PARENT, **(child_settings or {}))
-    above = Side(parent, child, PeerRole.CHILD, **(parent_settings or {}))
-    for side in (below, above):
-        side.carry_out(side.session.on_open(side.now_ms, side.clock))
-    return below, above
+    child_end = SessionEnd(child, parent, PeerRole.PARENT, **(child_settings or {}))
+    parent_end = SessionEnd(parent, child, PeerRole.CHILD, **(parent_settings or {}))
+    for side in (child_end, parent_end):
+        side.execute_effects(side.session.on_open(side.now_ms, side.clock))
+    return child_end, parent_end
 
 
-def connected(
+def connect_and_sync(
     child: MemoryController,
     parent: MemoryController,
     parent_settings: dict[str, object] | None = None,
     **settings: object,
-) -> tuple[Side, Side]:
+) -> tuple[SessionEnd, SessionEnd]:
     """Returns the two sides of a session that has nothing more to do."""
-    sides = opened(child, parent, settings, parent_settings)
-    exchange(*sides)
+    sides = open_session(child, parent, settings, parent_settings)
+    exchange_frames(*sides)
     return sides
 
 
@@ -226,6 +226,6 @@ def write_node(controller: MemoryController, domain: str, size: int = 1) -> None
     controller.submit(lambda p: p.write(domain, "nodes/n1", NODE_SPEC, spec, principal="user:a"))
 
 
-def versions(controller: MemoryController, domain: str) -> set[str]:
+def policy_versions(controller: MemoryController, domain: str) -> set[str]:
     """Returns the versions of a domain's policy at a controller, including concurrent ones."""
     return {w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))}

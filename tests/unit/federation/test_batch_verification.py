@@ -10,7 +10,7 @@ from federation.writes.batch_verification import BatchVerification, verify_batch
 from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def new_batch(region: MemoryController, version: str = "v1") -> event_pb2.EventBatch:

@@ -14,7 +14,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def scope_of(controller: MemoryController, role: PeerRole, peer_domain: str) -> LinkScope:
@@ -41,7 +41,7 @@ def up(region: MemoryController) -> LinkScope:
     return scope_of(region, PeerRole.PARENT, "global")
 
 
-def selected(
+def select_for_bundle(
     controller: MemoryController, scope: LinkScope, held: dict[StreamId, int], step: int = 3
 ) -> Iterator[event_pb2.EventBatch]:
     """The batches of a bundle, the log being read a few commits at a time."""
@@ -55,7 +55,7 @@ def selected(
 
 def own_batches(region: MemoryController) -> list[event_pb2.EventBatch]:
     """The batches of a bundle that the region itself wrote."""
-    batches = selected(region, up(region), {})
+    batches = select_for_bundle(region, up(region), {})
     return [batch for batch in batches if batch.stream.controller == region.name]
 
 
@@ -67,20 +67,20 @@ def test_bundle_delivers_the_same_events_as_a_session(root: MemoryController, re
     for number in range(7):
         root.write_policy("global", f"v{number}")
         region.write_policy("region-a", f"w{number}")
-    batches = list(selected(region, up(region), {}))
+    batches = list(select_for_bundle(region, up(region), {}))
     assert set(take_in(root, region.name, batches)) <= {ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE}
-    for stream, held in region.state.streams.items():
+    for stream, stream_state in region.state.streams.items():
         if up(region).is_sent(stream) and stream.origin.controller != root.name:
-            assert root.state.received(stream) == held.received
-            assert root.state.chain_hash(stream) == held.chain_hash
+            assert root.state.received(stream) == stream_state.received
+            assert root.state.chain_hash(stream) == stream_state.chain_hash
 
 
 def test_next_bundle_omits_acknowledged_events(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
-    take_in(root, region.name, list(selected(region, up(region), {})))
-    said = stream_positions(root.state, down(root).is_accepted)
+    take_in(root, region.name, list(select_for_bundle(region, up(region), {})))
+    positions = stream_positions(root.state, down(root).is_accepted)
     region.write_policy("region-a", "second")
-    batches = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
+    batches = list(select_for_bundle(region, up(region), clamp_peer_positions(positions, region.state)))
     assert sum(len(batch.events) for batch in batches) == 1
 
 
@@ -103,19 +103,21 @@ def test_log_is_read_once_in_order(region: MemoryController) -> None:
         selection.add_commits(reading, commits)
         lanes += [batch.stream.lane for batch in selection.batches()]
     assert read == list(range(read[0], region.state.next_offset))
-    # What is stated between others stays there.
+    # Records that concern only other controllers are not exported.
     assert lanes.index(int(Lane.STATE)) < len(lanes) - lanes[::-1].index(int(Lane.CONTROL))
 
 
 def test_audit_events_are_not_sent_downstream(root: MemoryController, region: MemoryController) -> None:
-    batches = list(selected(root, down(root), {}))
+    batches = list(select_for_bundle(root, down(root), {}))
     assert batches
     assert Lane.AUDIT not in {Lane(batch.stream.lane) for batch in batches}
 
 
 def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController, region: MemoryController) -> None:
     selection = BundleSelection(region.state, up(region).is_sent, {})
-    expected = sum(held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream))
+    expected = sum(
+        stream_state.received for stream, stream_state in region.state.streams.items() if up(region).is_sent(stream)
+    )
     count = 0
     while (reading := selection.next_read()) is not None:
         region.write_policy("region-a", "meanwhile")
@@ -127,7 +129,7 @@ def test_writes_during_an_export_go_into_the_next_bundle(root: MemoryController,
 def test_checker_classifies_batches_without_applying_them(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "first")
     region.write_policy("region-a", "second")
-    batches = list(selected(region, up(region), {}, step=1))
+    batches = list(select_for_bundle(region, up(region), {}, step=1))
     before = root.state.next_offset
     follower = BundleChecker(down(root))
     assert {follower.classify(batch) for batch in batches} <= {BatchStatus.NEW, BatchStatus.APPLIED}
@@ -140,7 +142,7 @@ def test_checker_classifies_batches_without_applying_them(root: MemoryController
 def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryController) -> None:
     for version in ("first", "second", "third"):
         region.write_policy("region-a", version)
-    *_, last = [r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
+    *_, last = [r for r in select_for_bundle(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL]
     follower = BundleChecker(down(root))
     assert follower.classify(last) is BatchStatus.GAP
     [missing] = follower.missing.values()
@@ -152,7 +154,7 @@ def test_different_events_with_the_same_sequence_numbers_indicate_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    batches = list(selected(region, up(region), {}))
+    batches = list(select_for_bundle(region, up(region), {}))
     take_in(root, region.name, batches)
     batch = event_pb2.EventBatch()
     batch.CopyFrom(batches[-1])
@@ -183,11 +185,11 @@ def test_signature_that_does_not_match_its_known_key_is_forged(
 
 
 def test_child_can_send_only_its_own_subtree(root: MemoryController, region: MemoryController) -> None:
-    other = controller_below(root, "region-b-control", "region-b")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "theirs")
     [batch] = [
         r
-        for r in selected(other, scope_of(other, PeerRole.PARENT, "global"), {})
+        for r in select_for_bundle(other, scope_of(other, PeerRole.PARENT, "global"), {})
         if r.stream.domain == "region-b" and r.stream.controller == other.name
     ]
     assert BundleChecker(down(root)).classify(batch) is BatchStatus.DECLINED
@@ -201,26 +203,26 @@ def test_malformed_batch_is_blamed_on_the_sender(root: MemoryController) -> None
 
 
 def test_peer_with_a_different_head_is_sent_the_entire_stream(region: MemoryController) -> None:
-    [said] = [
+    [position] = [
         p
         for p in stream_positions(region.state, up(region).is_sent)
         if Lane(p.stream.lane) is Lane.CONTROL and p.stream.controller == region.name
     ] or stream_positions(region.state, up(region).is_sent)[:1]
     other = sync_pb2.StreamPosition()
-    other.CopyFrom(said)
+    other.CopyFrom(position)
     other.chain_hash = bytes(32)
     assert clamp_peer_positions([other], region.state) == {}
-    assert len(clamp_peer_positions([said], region.state)) == 1
+    assert len(clamp_peer_positions([position], region.state)) == 1
 
 
 def test_peer_position_is_clamped_to_the_local_position(region: MemoryController) -> None:
-    said = stream_positions(region.state, up(region).is_sent)[0]
-    said.sequence += 10
-    [held] = clamp_peer_positions([said], region.state).values()
-    assert held == said.sequence - 10
+    position = stream_positions(region.state, up(region).is_sent)[0]
+    position.sequence += 10
+    [held] = clamp_peer_positions([position], region.state).values()
+    assert held == position.sequence - 10
 
 
-def followed(controller: MemoryController, batches: list[event_pb2.EventBatch]) -> BundleChecker:
+def check_bundle(controller: MemoryController, batches: list[event_pb2.EventBatch]) -> BundleChecker:
     follower = BundleChecker(down(controller))
     assert {follower.classify(batch) for batch in batches} <= {BatchStatus.NEW, BatchStatus.APPLIED}
     return follower
@@ -231,8 +233,8 @@ def test_second_pass_reuses_verification_results(
 ) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
-    batches = list(selected(region, up(region), {}, step=1))
-    again = followed(root, batches).second_pass()
+    batches = list(select_for_bundle(region, up(region), {}, step=1))
+    again = check_bundle(root, batches).second_pass()
 
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a signature was computed again")
@@ -246,7 +248,9 @@ def test_second_pass_reuses_verification_results(
         assert found is not None
         assert root.submit(lambda p: p.receive(region.name, batch, found)) is ReceiveResult.ACCEPTED  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
-        stream for stream, held in root.state.streams.items() if held.chain_hash == region.state.chain_hash(stream)
+        stream
+        for stream, stream_state in root.state.streams.items()
+        if stream_state.chain_hash == region.state.chain_hash(stream)
     }
 
 
@@ -258,10 +262,10 @@ def test_second_pass_does_not_preverify_batches_that_overlap_stored_events(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
-    take_in(root, region.name, list(selected(region, up(region), {})))
+    take_in(root, region.name, list(select_for_bundle(region, up(region), {})))
     region.write_policy("region-a", "second")
     batches = own_batches(region)
-    again = followed(root, batches).second_pass()
+    again = check_bundle(root, batches).second_pass()
     overlapping = [batch for batch in batches if batch.first_sequence <= held_of(root, batch)]
     assert overlapping
     assert [again.verify_batch(batch) for batch in overlapping] == [None] * len(overlapping)

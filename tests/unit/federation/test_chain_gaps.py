@@ -11,9 +11,9 @@ from federation.sync.settings import PeerRole
 from federation.sync.verification import DigestHistory, PeerVerification, Verdict
 from federation.writes.repair import truncate
 from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
-from tests.federation_fixture import MemoryController
-from tests.unit.federation.revoked_tree import ZONE, Tree
-from tests.unit.federation.session_wire import Side, exchange, write_node
+from tests.support.fakes.memory_controller import MemoryController
+from tests.unit.federation.revoked_tree import ZONE, CompromisedTree
+from tests.unit.federation.session_wire import SessionEnd, exchange_frames, write_node
 
 SECTION = Section(ZONE, NODE_SPEC.lane)
 
@@ -34,15 +34,15 @@ def forge(stolen: MemoryController, genuine_at: MemoryController, victim: Memory
     victim.receive(stolen.name, last_batch)
 
 
-def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> Side:
+def verify(child: MemoryController, parent: MemoryController, verification: PeerVerification) -> SessionEnd:
     """Runs a session with state verification, and returns the child's side."""
     at_parent = new_verification(parent)
-    below = Side(child, parent, PeerRole.PARENT, lambda _: verification)
-    above = Side(parent, child, PeerRole.CHILD, lambda _: at_parent)
-    for side in (below, above):
-        side.carry_out(side.session.on_open(side.now_ms, side.clock))
-    exchange(below, above)
-    return below
+    child_end = SessionEnd(child, parent, PeerRole.PARENT, lambda _: verification)
+    parent_end = SessionEnd(parent, child, PeerRole.CHILD, lambda _: at_parent)
+    for side in (child_end, parent_end):
+        side.execute_effects(side.session.on_open(side.now_ms, side.clock))
+    exchange_frames(child_end, parent_end)
+    return child_end
 
 
 def new_verification(controller: MemoryController) -> PeerVerification:
@@ -51,7 +51,7 @@ def new_verification(controller: MemoryController) -> PeerVerification:
 
 @pytest.mark.parametrize("case", ["lagging child", "rolled-back parent"])
 def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root = tree.root
     if case == "lagging child":
         stolen, victim = tree.region, tree.zone
@@ -59,10 +59,10 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
     else:
         stolen, victim, parent = tree.zone, tree.region, root
     forge(stolen, root, victim)
-    root.expel(stolen.name)
-    for each in {parent, victim} - {root}:
+    root.revoke_controller(stolen.name)
+    for controller in {parent, victim} - {root}:
         for batch in (batch for commit in root.commits for batch in commit.batches):
-            each.receive(root.name, batch)
+            controller.receive(root.name, batch)
     assert len(NODE_SPEC.require(victim.state, ZONE, "nodes/n1").display_name) == 9
     verification = new_verification(victim)
 
@@ -79,11 +79,11 @@ def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
 
 
 def test_a_mismatch_without_a_fork_drops_nothing() -> None:
-    tree = Tree()
+    tree = CompromisedTree()
     root, region = tree.root, tree.region
     forge(tree.zone, tree.observer(), region)
     root.receive_from(region)
-    root.expel(tree.zone.name)
+    root.revoke_controller(tree.zone.name)
     region.receive_from(root)
     verification = new_verification(region)
     verification.verdicts[SECTION] = Verdict(1, MISMATCH_KIND_VALUES)

@@ -14,13 +14,13 @@ from federation.state.state import FederationState
 from federation.storage.checkpoint_restore import restore
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
-from tests.examples import seeds
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore, contents
 from tests.simulation.fleet import Controller
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER
-from tests.simulation.run import play
+from tests.simulation.run import simulate_fleet
+from tests.support.examples import seeds
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore, state_contents
 
 
 def fresh_of(controller: MemoryController) -> FederationState:
@@ -36,7 +36,7 @@ def etags(state: FederationState) -> dict[tuple[str, str], str]:
 
 
 def check(found: FederationState, expected: FederationState) -> None:
-    one, other = contents(found), contents(expected)
+    one, other = state_contents(found), state_contents(expected)
     for what, value in other.items():
         assert one[what] == value, what
     assert etags(found) == etags(expected)
@@ -48,34 +48,34 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
 
 @seeds(4, thorough=15)
 def test_checkpoint_and_tail_match_a_full_replay_under_injected_faults(seed: int) -> None:
-    chance = random.Random(seed)
-    for controller in play(seed).controllers:
+    rng = random.Random(seed)
+    for controller in simulate_fleet(seed).controllers:
         fresh = partial(FederationState, controller.name, VERIFIER, ROOT_KEY.public_key)
         store, state, expected = MemoryStore(), fresh(), fresh()
         store.follow(state)
-        cools = partial(_happens, chance)
+        cools = partial(_happens, rng)
         for commit in commits_of(controller):
             expected.apply(commit.offset, commit)
             store.record_commit(state.apply(commit.offset, commit))
             if expected.validity.truncated_late:
                 break  # From here on, only a replay that knows of the truncation can continue.
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 store.store(cools)
-                if chance.random() < 0.2:
+                if rng.random() < 0.2:
                     state = store.restored(fresh())
         check(state, expected)
         store.store(cools)
         check(store.restored(fresh()), expected)
 
 
-def _happens(chance: random.Random) -> bool:
-    return chance.random() < 0.5
+def _happens(rng: random.Random) -> bool:
+    return rng.random() < 0.5
 
 
 def test_pending_and_rejected_batches_are_preserved() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     store = MemoryStore()
@@ -99,11 +99,11 @@ def test_pending_and_rejected_batches_are_preserved() -> None:
     store.store()
     restored = store.restored(fresh_of(stranger))
     check(restored, stranger.state)
-    reasons = [held.waiting_reason for held in restored.streams.values()]
+    reasons = [stream_state.waiting_reason for stream_state in restored.streams.values()]
     assert "KEY_UNKNOWN" in reasons
     assert not restored.evidence.should_store(forged)
 
-    # What they waited for comes: both states bring them into effect.
+    # The missing dependencies arrive, and both states apply the waiting events.
     for other in (region, root):
         before = len(stranger.commits)
         stranger.receive_from(other)
@@ -111,7 +111,7 @@ def test_pending_and_rejected_batches_are_preserved() -> None:
             store.record_commit(restored.apply(commit.offset, commit))
             store.store()
     assert restored.streams.keys() == stranger.state.streams.keys()
-    assert not any(held.waiting for held in restored.streams.values())
+    assert not any(stream_state.waiting for stream_state in restored.streams.values())
     check(restored, stranger.state)
     check(store.restored(fresh_of(stranger)), stranger.state)
 

@@ -12,7 +12,7 @@ from federation.events.identifiers import Key
 from federation.writes.pending_records import pending_confirmations
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 ZONE = "edge-a1"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
@@ -21,11 +21,11 @@ POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 @pytest.fixture
 def pair() -> tuple[MemoryController, MemoryController]:
     root = root_controller()
-    return root, controller_below(root, "edge-a1-control", ZONE)
+    return root, child_controller(root, "edge-a1-control", ZONE)
 
 
 def confirm(controller: MemoryController) -> int:
-    """Does what is due of confirmations; how many there were."""
+    """Writes all pending confirmations, and returns their number."""
 
     def decide(proposal: Proposal) -> int:
         due = list(pending_confirmations(controller.state, controller.name))

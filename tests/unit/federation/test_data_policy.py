@@ -12,14 +12,14 @@ from federation.sync.bundles import BundleSelection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, write_node
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import connect_and_sync, exchange_frames, write_node
 
 INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)
 
 
 def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None:
-    """Declares what the controller's domain keeps."""
+    """Declares which data stays in the controller's domain."""
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(parent=ROOT, restricted_data=kinds)
     controller.submit(lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a"))
@@ -27,8 +27,8 @@ def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None
 
 def observe(controller: MemoryController, firmware: str) -> None:
     """Writes an inventory of a node, as its agent reports it."""
-    told = observation_pb2.Inventory(firmware_version=firmware)
-    controller.submit(lambda p: p.write(*INVENTORY, told, principal="node:n1"))
+    inventory = observation_pb2.Inventory(firmware_version=firmware)
+    controller.submit(lambda p: p.write(*INVENTORY, inventory, principal="node:n1"))
 
 
 def firmware_at(controller: MemoryController) -> set[str]:
@@ -37,7 +37,7 @@ def firmware_at(controller: MemoryController) -> set[str]:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 @pytest.mark.parametrize("kind", [BLOBS, OBSERVATIONS, PAYLOADS])
@@ -66,33 +66,33 @@ def test_link_carries_everything_except_restricted_observations(
     keep(region, OBSERVATIONS)
     observe(region, "1.0")
     write_node(region, "region-a")
-    below, above = connected(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     observe(region, "1.1")
     region.write_policy("region-a", "v1")
-    below.wake()
-    exchange(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == set()
     assert root.state.winner(Key("region-a", "nodes/n1", NODE_SPEC)) is not None
     assert root.state.winner(Key("region-a", "policies/p1", POLICY)) is not None
-    assert below.session.is_in_sync
-    assert below.session.debt(region.now_ms).events == 0
+    assert child_end.session.is_in_sync
+    assert child_end.session.debt(region.now_ms).events == 0
 
 
 def test_observations_are_withheld_while_restricted_and_sent_afterwards(
     root: MemoryController, region: MemoryController
 ) -> None:
     observe(region, "1.0")
-    below, above = connected(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     assert firmware_at(root) == {"1.0"}
     keep(region, OBSERVATIONS)
     observe(region, "1.1")
-    below.wake()
-    exchange(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == {"1.0"}
     assert restricting_domain(root.state, OBSERVATIONS, "region-a", ROOT) == "region-a"
     keep(region)
-    below.wake()
-    exchange(below, above)
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
     assert firmware_at(root) == {"1.1"}
 
 

@@ -22,9 +22,15 @@ from federation.writes.proposal import Proposal
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2, records_pb2, sync_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on, root_controller
-from tests.federation_store import contents
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.memory_controller import (
+    ROOT,
+    MemoryController,
+    child_controller,
+    continue_fork_search,
+    root_controller,
+)
+from tests.support.fakes.memory_store import state_contents
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -36,7 +42,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def version(controller: MemoryController, key: Key = POLICY) -> str:
@@ -53,7 +59,7 @@ def own_batches(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list
     ]
 
 
-def forged(
+def forge_batch(
     controller: MemoryController, signer: Ed25519Signer, version: str, first: int | None = None
 ) -> event_pb2.EventBatch:
     """A batch that follows a controller's control stream of its domain, signed by a key of the forger's choice."""
@@ -88,8 +94,8 @@ def test_events_signed_with_the_new_key_are_accepted(root: MemoryController, reg
 
     assert version(root) == "v2"
     assert {batch.signature.key_id for batch in own_batches(region)} == {old, region.signer.key_id}
-    assert not any(held.waiting for held in root.state.streams.values())
-    assert contents(root.replayed()) == contents(root.state)
+    assert not any(stream_state.waiting for stream_state in root.state.streams.values())
+    assert state_contents(root.replayed()) == state_contents(root.state)
 
 
 def test_peer_that_missed_many_changes_verifies_them_all(root: MemoryController, region: MemoryController) -> None:
@@ -111,7 +117,7 @@ def test_root_controller_key_is_granted_by_the_root_key(root: MemoryController, 
 
 
 def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     region.change_key(root)
     body = node_pb2.ActualState(components=running_app("v1"))
     region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
@@ -119,11 +125,11 @@ def test_events_with_an_unknown_key_wait_for_its_grant(root: MemoryController, r
     stream = stream_from_message(state_batch.stream)
 
     zone.receive(region.name, state_batch)
-    held = zone.state.streams[stream]
-    assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
+    stream_state = zone.state.streams[stream]
+    assert (stream_state.applied, stream_state.waiting_reason) == (0, "KEY_UNKNOWN")
 
     zone.receive_from(region)
-    assert (held.applied, len(held.waiting)) == (1, 0)
+    assert (stream_state.applied, len(stream_state.waiting)) == (1, 0)
 
 
 def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: MemoryController) -> None:
@@ -132,11 +138,11 @@ def test_old_key_cannot_sign_beyond_its_range(root: MemoryController, region: Me
     region.change_key(root)
     root.receive_from(region)
 
-    assert result(root, forged(region, old, "forged")) is ReceiveResult.QUARANTINED
+    assert result(root, forge_batch(region, old, "forged")) is ReceiveResult.QUARANTINED
 
     assert version(root) == "v1"
-    [refused] = root.state.evidence.values()
-    assert [batch.reason for batch in refused.values()] == [KEY_SUPERSEDED]
+    [rejection] = root.state.evidence.values()
+    assert [batch.reason for batch in rejection.values()] == [KEY_SUPERSEDED]
     region.write_policy("region-a", "v2")
     root.receive_from(region)
     assert version(root) == "v2"
@@ -190,7 +196,7 @@ def test_a_revocation_covers_an_unused_grant(root: MemoryController, region: Mem
     region.signer = Ed25519Signer.generate()
     root.grant_next_key(region, region.signer)
     region.receive_from(root)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     with pytest.raises(WrongState, match="must be replaced"):
         root.grant_next_key(region, Ed25519Signer.generate())
     root.grant_key(region.name, Ed25519Signer.generate().public_key)
@@ -206,15 +212,15 @@ def test_a_change_also_retires_an_unused_grant(root: MemoryController, region: M
     root.grant_next_key(region, unused := Ed25519Signer.generate())
     region.change_key(root)
     root.receive_from(region)
-    assert result(root, forged(region, unused, "forged")) is ReceiveResult.QUARANTINED
+    assert result(root, forge_batch(region, unused, "forged")) is ReceiveResult.QUARANTINED
 
 
 def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    batch = forged(region, region.signer, "forged")
-    region.go_on_after("1")
+    batch = forge_batch(region, region.signer, "forged")
+    region.continue_after_incarnation("1")
     region.change_key(root)
     root.receive_from(region)
     assert result(root, batch) is ReceiveResult.QUARANTINED
@@ -260,16 +266,16 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
 def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     root: MemoryController, region: MemoryController
 ) -> None:
-    batch = forged(root, root.signer, "forged")
+    batch = forge_batch(root, root.signer, "forged")
     root.change_key()
     stream, common = stream_from_message(batch.stream), batch.first_sequence - 1
     claimed = PeerPosition(stream, batch.signature.sequence, batch.signature.chain_hash)
 
     search = compare(root.state, "1", region.name, [claimed], peer_is_parent=False)
-    read_on(search, root.read)
-    read_on(search, root.read, sync_pb2.ForkFound(signatures=[batch.signature]))
+    continue_fork_search(search, root.read)
+    continue_fork_search(search, root.read, sync_pb2.ForkFound(signatures=[batch.signature]))
     fork = sync_pb2.StreamPosition(sequence=common)
-    result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
+    result = continue_fork_search(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
     assert (result.lost_incarnation, result.local_truncations, result.peer_truncations) == ("", {}, {stream: common})
 
@@ -277,13 +283,13 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
 def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     backup = len(region.commits)
     region.write_policy("region-a", "lost")
     lost = own_batches(region)[-1]
     root.receive_from(region)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.now_ms += RETURN_PERIOD_MS
     region.change_key(root)
 
@@ -330,7 +336,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
     [first_retirement] = own_batches(region)
     region.set_back(backup)
     region.signer = old_key
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.write_policy("region-a", "restored")
     restored = own_batches(region)[-1]
     region.change_key(root)
@@ -339,7 +345,7 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
 
     region.receive(root.name, first_retirement)
     assert needs_new_incarnation(region.state, region.identity)
-    region.go_on_after(region.identity.incarnation)
+    region.continue_after_incarnation(region.identity.incarnation)
     region.retire_keys()
     for batch in own_batches(region):
         if batch.stream.incarnation == region.identity.incarnation:
@@ -353,14 +359,14 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     root: MemoryController, region: MemoryController, domain: str
 ) -> None:
     region.write_policy("region-a", "v1")
-    batch = forged(region, region.signer, "forged", first=1)
+    batch = forge_batch(region, region.signer, "forged", first=1)
     batch.stream.domain, batch.stream.incarnation = domain, "1-1"
     stream = stream_from_message(batch.stream)
     batch.signature.CopyFrom(sign_chain(region.signer, stream, 1, extend_chain(chain_start(stream), batch.events)))
     region.start_incarnation("1-2")
     region.change_key(root)
     region.now_ms += RETURN_PERIOD_MS
-    region.go_on_after("1-2")
+    region.continue_after_incarnation("1-2")
 
     assert result(region, batch) is ReceiveResult.QUARANTINED
 
@@ -373,7 +379,7 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     region.change_key(root)
     lost = own_batches(region)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.receive_from(root)
     region.retire_keys()
     root.receive_from(region)
@@ -395,7 +401,7 @@ def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
     root.receive_from(region)
     last = own_batches(region)[-1]
 
-    root.expel(region.name, {stream_from_message(last.stream): (last.signature.sequence, bytes(32))})
+    root.revoke_controller(region.name, {stream_from_message(last.stream): (last.signature.sequence, bytes(32))})
 
     assert root.replayed().winner(POLICY) is None
 
@@ -404,7 +410,7 @@ def test_a_child_cannot_return_audit_entries_under_a_retired_key(
     root: MemoryController, region: MemoryController
 ) -> None:
     origin, key_id = region.identity.origin, region.signer.key_id
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     region.change_key(root)
 
     for lane in (Lane.CONTROL, Lane.AUDIT):

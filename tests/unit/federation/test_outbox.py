@@ -19,12 +19,12 @@ from federation.sync.outbox import (
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 @pytest.fixture
 def region() -> MemoryController:
-    return controller_below(root_controller(), "region-a-control", "region-a")
+    return child_controller(root_controller(), "region-a-control", "region-a")
 
 
 def control_of(controller: MemoryController) -> StreamId:
@@ -59,7 +59,7 @@ def outbox_of(controller: MemoryController, batch_events: int = 0, max_deferred_
 
 
 def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.EventBatches, int]]:
-    """What goes out now, with so much under way already."""
+    """Returns the frames that are sent now, given the amount of data in flight."""
     found = []
     while (taken := outbox.next_frame(in_flight_bytes)) is not None:
         found.append((taken[0].batches, taken[1]))
@@ -81,8 +81,8 @@ def spans(batches: sync_pb2.EventBatches) -> list[tuple[StreamId, int, int]]:
     ]
 
 
-def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
-    """Stream, first and last number of the batches that are ready, which are taken out."""
+def take_ready(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
+    """Dequeues the ready batches, and returns the stream and the first and last sequence number of each."""
     found = []
     for batches, size in frames(outbox):
         assert size == sum(len(e) for batch in batches.batches for e in batch.events)
@@ -93,11 +93,11 @@ def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     return found
 
 
-def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId, int, int]]:
+def drain_outbox(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     found = []
     while (reading := outbox.next_read()) is not None:
         outbox.add_commits(reading, commits_from(controller, reading))
-        found += taken(outbox)
+        found += take_ready(outbox)
     return found
 
 
@@ -129,7 +129,7 @@ def test_event_bytes_are_sent_unchanged(region: MemoryController) -> None:
 def test_joined_batches_respect_the_strategys_event_limit(region: MemoryController) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
-    lengths = [last - first + 1 for _, first, last in drained(region, outbox_of(region, 2))]
+    lengths = [last - first + 1 for _, first, last in drain_outbox(region, outbox_of(region, 2))]
     assert lengths == [2, 2, 1]
 
 
@@ -268,7 +268,7 @@ def test_control_events_from_before_the_session_are_not_live(region: MemoryContr
 
 def test_only_requested_streams_are_sent(region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    streams = {stream for stream, _, _ in drained(region, outbox_of(region))}
+    streams = {stream for stream, _, _ in drain_outbox(region, outbox_of(region))}
     assert streams == {control_of(region)}
 
 
@@ -279,7 +279,7 @@ def test_only_missing_events_are_sent_even_within_a_batch(region: MemoryControll
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 3)
     outbox.reposition()
-    assert drained(region, outbox) == [(state_of(region), 4, 6)]
+    assert drain_outbox(region, outbox) == [(state_of(region), 4, 6)]
 
 
 def test_nothing_is_sent_to_a_peer_that_is_ahead(region: MemoryController) -> None:
@@ -287,7 +287,7 @@ def test_nothing_is_sent_to_a_peer_that_is_ahead(region: MemoryController) -> No
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 9)
     outbox.reposition()
-    assert drained(region, outbox) == []
+    assert drain_outbox(region, outbox) == []
     assert outbox.sent[state_of(region)] == 9
     assert outbox.is_drained
 
@@ -311,15 +311,15 @@ def test_stream_requested_mid_session_is_sent_from_its_first_event(region: Memor
     region.write_policy("region-a", "v1")
     outbox = new_outbox(region, wanted.__contains__)
     outbox.reposition()
-    assert drained(region, outbox) == [(control_of(region), 1, 1)]
+    assert drain_outbox(region, outbox) == [(control_of(region), 1, 1)]
     write_node(region)
 
     wanted.add(state_of(region))
-    before = drained(region, outbox)
+    before = drain_outbox(region, outbox)
     outbox.reposition()
 
     assert before == []
-    assert drained(region, outbox) == [(state_of(region), 1, 5)]
+    assert drain_outbox(region, outbox) == [(state_of(region), 1, 5)]
 
 
 def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) -> None:
@@ -335,7 +335,10 @@ def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) ->
     outbox.reposition()
     outbox.add_commits(reading, commits_from(region, reading))
 
-    assert sorted(taken(outbox) + drained(region, outbox)) == [(control_of(region), 1, 1), (state_of(region), 1, 1)]
+    assert sorted(take_ready(outbox) + drain_outbox(region, outbox)) == [
+        (control_of(region), 1, 1),
+        (state_of(region), 1, 1),
+    ]
 
 
 def test_control_stream_requested_mid_session_also_has_priority(region: MemoryController) -> None:
@@ -345,11 +348,11 @@ def test_control_stream_requested_mid_session_also_has_priority(region: MemoryCo
         write_node(region)
     outbox = new_outbox(region, wanted.__contains__)
     outbox.reposition()
-    drained(region, outbox)
+    drain_outbox(region, outbox)
     for _ in range(3):
         write_node(region)
 
     wanted.add(control_of(region))
     outbox.reposition()
 
-    assert drained(region, outbox) == [(control_of(region), 1, 1), (state_of(region), 4, 6)]
+    assert drain_outbox(region, outbox) == [(control_of(region), 1, 1), (state_of(region), 4, 6)]

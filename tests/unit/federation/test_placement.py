@@ -26,8 +26,8 @@ from federation.writes.placement import (
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import node_pb2
-from tests.components import app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.builders.components import app
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 OLD = "edge-a1"
@@ -40,8 +40,8 @@ class Fleet:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.old = controller_below(self.root, "edge-a1-control", OLD)
-        self.new = controller_below(self.root, "edge-a2-control", NEW)
+        self.old = child_controller(self.root, "edge-a1-control", OLD)
+        self.new = child_controller(self.root, "edge-a2-control", NEW)
         self.old.submit(create)
         self.root.receive_from(self.old)
 
@@ -54,7 +54,7 @@ class RegionalFleet(Fleet):
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.old = self.new = controller_below(self.root, "region-control", REGION)
+        self.old = self.new = child_controller(self.root, "region-control", REGION)
         for domain in (OLD, NEW):
             self.old.declare(domain, REGION)
         self.old.submit(create)
@@ -91,7 +91,7 @@ def versions(controller: MemoryController, domain: str) -> set[str]:
 
 def test_common_ancestor_is_the_nearest_domain_containing_both() -> None:
     root = root_controller()
-    region = controller_below(root, "region-a-control", "region-a")
+    region = child_controller(root, "region-a-control", "region-a")
     region.declare("edge-a1", "region-a")
     region.declare("edge-a2", "region-a")
     table = region.state.authority
@@ -414,7 +414,7 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     if is_reconfigured:
         set_version(fleet.old, "forged")
     root.set_back(backup)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     root.receive_from(fleet.old)
     root.receive(fleet.old.name, departure)
 
@@ -473,7 +473,7 @@ def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...
     fleet.move()
     batches = [batch for batch in root.commits[-1].batches if batch.stream.domain in recovered]
     root.set_back(backup)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
     for batch in batches:
         root.receive("a peer", batch)
 

@@ -18,9 +18,9 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import domain_pb2, node_pb2
-from tests.components import app
-from tests.federation_fixture import MemoryController, controller_below, root_controller
-from tests.federation_store import MemoryStore
+from tests.support.builders.components import app
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
+from tests.support.fakes.memory_store import MemoryStore
 
 ZONE, OTHER = "edge-a1", "edge-a2"
 POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
@@ -32,25 +32,25 @@ class Fleet:
 
     def __init__(self, strategy: domain_pb2.ConflictStrategy = domain_pb2.CONFLICT_STRATEGY_UNSPECIFIED) -> None:
         self.root = root_controller()
-        self.zone = controller_below(self.root, "edge-a1-control", ZONE)
-        self.other = controller_below(self.root, "edge-a2-control", OTHER)
+        self.zone = child_controller(self.root, "edge-a1-control", ZONE)
+        self.other = child_controller(self.root, "edge-a2-control", OTHER)
         self.zone.set_strategy(ZONE, strategy)
         self.other.set_strategy(OTHER, strategy)
         self.sync()
 
     def sync(self) -> None:
-        """Everybody receives what the others hold."""
+        """Replicates all events to all controllers."""
         for _ in range(2):
             for one, another in itertools.permutations((self.root, self.zone, self.other), 2):
                 one.receive_from(another)
 
     def winners(self) -> set[str]:
         """The policy's value at the root and at the zone."""
-        found = [place.state.winner(POLICY) for place in (self.root, self.zone)]
+        found = [controller.state.winner(POLICY) for controller in (self.root, self.zone)]
         return {write.body().version for write in found if write is not None}
 
     def transfer(self, to: MemoryController) -> None:
-        """Has the root move the authority over the zone's domain."""
+        """Transfers authority over the zone's domain, at the root."""
 
         def decide(proposal: Proposal) -> None:
             record = plan_transfer(self.root.state, self.root.name, ZONE, to.name, force=True, reason="a test")
@@ -133,9 +133,9 @@ def test_restored_checkpoint_has_the_same_winner(fleet: Fleet) -> None:
     assert winner.body().version == "the master's"
 
 
-def set_version(place: MemoryController, domain: str, version: str, **claims: Any) -> None:
+def set_version(controller: MemoryController, domain: str, version: str, **claims: Any) -> None:
     """Sets the target version of a node."""
-    place.submit(
+    controller.submit(
         lambda p: p.write(
             domain, NODE, DESIRED_STATE, node_pb2.DesiredState(components=app(version)), principal="user:test", **claims
         )
@@ -143,7 +143,7 @@ def set_version(place: MemoryController, domain: str, version: str, **claims: An
 
 
 def move(fleet: Fleet) -> None:
-    """Has the root move the node to the other zone."""
+    """Moves the node to the other zone, at the root."""
     fleet.root.submit(lambda p: move_node(p, NODE, ZONE, OTHER, principal="user:test"))
 
 
@@ -162,9 +162,9 @@ def with_node(fleet: Fleet) -> Fleet:
     return fleet
 
 
-def version_at(place: MemoryController, domain: str) -> str:
+def version_at(controller: MemoryController, domain: str) -> str:
     """The target version that counts."""
-    winner = place.state.winner(Key(domain, NODE, DESIRED_STATE))
+    winner = controller.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
     return str(winner.body().components["app"].target_version)
 
@@ -185,9 +185,9 @@ def test_winner_is_unchanged_by_a_move(with_node: Fleet, transferred: bool) -> N
     assert version_at(fleet.root, ZONE) == "the master's"
     move(fleet)
     fleet.sync()
-    for place in (fleet.root, fleet.other):
-        assert version_at(place, OTHER) == "the master's"
-        assert len(place.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
+    for controller in (fleet.root, fleet.other):
+        assert version_at(controller, OTHER) == "the master's"
+        assert len(controller.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
 
 
 def test_late_write_to_a_moved_node_loses_to_its_new_master(with_node: Fleet) -> None:
@@ -199,5 +199,5 @@ def test_late_write_to_a_moved_node_loses_to_its_new_master(with_node: Fleet) ->
     set_version(fleet.root, ZONE, "late")
     assert fleet.root.submit(lambda p: copy_late_writes(p, NODE)) == 1
     fleet.sync()
-    for place in (fleet.root, fleet.other):
-        assert version_at(place, OTHER) == "the new master's"
+    for controller in (fleet.root, fleet.other):
+        assert version_at(controller, OTHER) == "the new master's"

@@ -14,7 +14,7 @@ from federation.writes.proposal import FULL_BATCHES, FULL_BYTES, MAX_EVENT_BYTES
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 P1_DIGEST = b"8 bytes."
@@ -27,7 +27,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def proposal_of(controller: MemoryController, parent_ms: int | None = None) -> Proposal:
@@ -291,7 +291,7 @@ DAY_MS = 86_400_000
 
 
 def came_about(controller: MemoryController, latest_ms: int | None) -> int:
-    """How many timestamp caps a controller owes and writes, when clocks show this."""
+    """Returns the number of timestamp caps that a controller writes at the given clock readings."""
 
     def write(proposal: Proposal) -> int:
         due = find_pending_timestamp_caps(controller.state, controller.identity.domain, latest_ms)
@@ -305,7 +305,7 @@ def came_about(controller: MemoryController, latest_ms: int | None) -> int:
 def test_write_dated_a_day_ahead_does_not_win_once_the_clock_is_corrected(
     root: MemoryController, region: MemoryController
 ) -> None:
-    """Also for the root, above which nobody is."""
+    """This also holds for the root, which has no parent."""
     for fast, other in ((region, root), (root, region)):
         key = Key("region-a", f"policies/{fast.name}", aspects.POLICY)
         fast.now_ms += DAY_MS

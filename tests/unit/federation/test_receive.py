@@ -12,7 +12,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.receive import MAX_BATCH_BYTES, ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -24,7 +24,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def proposal_of(controller: MemoryController) -> Proposal:
@@ -38,7 +38,7 @@ def last_batch(controller: MemoryController) -> event_pb2.EventBatch:
 def signed(
     controller: MemoryController, stream: StreamId, first: int, start: bytes, events: list[bytes]
 ) -> event_pb2.EventBatch:
-    """A batch with whatever is in it, under a good signature of its controller."""
+    """Returns a batch with arbitrary content and a valid signature from its controller."""
     return event_pb2.EventBatch(
         stream={
             "domain": stream.domain,
@@ -96,13 +96,13 @@ def test_batch_after_a_gap_is_not_accepted(root: MemoryController, region: Memor
     assert proposal.is_empty
 
 
-def refusal(controller: MemoryController, batch: event_pb2.EventBatch) -> str:
+def rejection_reason(controller: MemoryController, batch: event_pb2.EventBatch) -> str:
     """Why a batch is kept without effect."""
     assert controller.submit(lambda p: p.receive("a peer", batch)) is ReceiveResult.QUARANTINED
-    [refused] = controller.commits[-1].quarantined
-    assert refused.peer == "a peer"
-    assert refused.batch.stream == batch.stream
-    return refused.reason
+    [rejection] = controller.commits[-1].quarantined
+    assert rejection.peer == "a peer"
+    assert rejection.batch.stream == batch.stream
+    return rejection.reason
 
 
 def test_batch_that_contradicts_its_chain_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
@@ -110,10 +110,10 @@ def test_batch_that_contradicts_its_chain_is_not_accepted(root: MemoryController
     changed = event_pb2.EventBatch()
     changed.CopyFrom(last_batch(region))
     changed.events[0] += b"\x12\x01x"
-    # Its signature is good: it was damaged on the way, or a log was set back.
+    # The signature is valid, so the batch was corrupted in transit or a log was rolled back.
     assert root.submit(lambda p: p.receive("x", changed)) is ReceiveResult.GAP
     changed.signature.value = bytes(64)
-    assert refusal(root, changed) == "CHAIN_MISMATCH"
+    assert rejection_reason(root, changed) == "CHAIN_MISMATCH"
 
 
 def test_batch_with_an_invalid_signature_is_quarantined(root: MemoryController, region: MemoryController) -> None:
@@ -121,13 +121,13 @@ def test_batch_with_an_invalid_signature_is_quarantined(root: MemoryController, 
     forged = event_pb2.EventBatch()
     forged.CopyFrom(last_batch(region))
     forged.signature.value = bytes(64)
-    assert refusal(root, forged) == "BATCH_SIGNATURE_INVALID"
+    assert rejection_reason(root, forged) == "BATCH_SIGNATURE_INVALID"
 
 
 def test_batch_with_a_malformed_event_is_quarantined(root: MemoryController, region: MemoryController) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
     batch = signed(region, stream, 1, chain_start(stream), [b"\xff\xff"])
-    assert refusal(root, batch) == "UNDECODABLE"
+    assert rejection_reason(root, batch) == "UNDECODABLE"
 
 
 @pytest.mark.parametrize("incarnation", ["1", "1-2", "2"])
@@ -138,11 +138,11 @@ def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     stream = StreamId("region-a", origin, Lane.STATE)
     event = event_pb2.Event(subject="nodes/n1", node_spec=node_pb2.NodeSpec())
     batch = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
-    # The session ends, and positions are compared anew.
+    # The session ends, and positions are compared again.
     assert region.submit(lambda p: p.receive(root.name, batch)) is ReceiveResult.GAP
     forged = signed(region, stream, 1, chain_start(stream), [event.SerializeToString()])
     forged.signature.value = bytes(64)
-    assert refusal(region, forged) == "OWN_STREAM_AHEAD"
+    assert rejection_reason(region, forged) == "OWN_STREAM_AHEAD"
 
 
 def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_known(

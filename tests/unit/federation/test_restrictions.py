@@ -24,53 +24,61 @@ from federation.writes.repair import truncate
 from federation.writes.stream_revocation import require_downstream_domain
 from souverix.internal.v1 import event_pb2, records_pb2
 from souverix.v1 import policy_pb2
-from tests.examples import examples
-from tests.federation_fixture import MemoryController, controller_below
-from tests.federation_store import MemoryStore, contents
-from tests.unit.federation.revoked_tree import ZONE, Tree, batches_of, records, stream_of, taken, version
+from tests.support.examples import examples
+from tests.support.fakes.memory_controller import MemoryController, child_controller
+from tests.support.fakes.memory_store import MemoryStore, state_contents
+from tests.unit.federation.revoked_tree import (
+    ZONE,
+    CompromisedTree,
+    batches_of,
+    receive_batch,
+    records,
+    stream_of,
+    winning_version,
+)
 
 # What a revocation voids.
 
 
-def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: Tree) -> None:
+def test_revocation_invalidates_later_events_and_restores_earlier_values(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "honest")
     tree.region.receive_from(tree.zone)
     at = tree.region.state.streams[stream_of(tree.zone)]
     position = (at.received, at.chain_hash)
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
-    assert version(tree.region.state) == "evil"
+    assert winning_version(tree.region.state) == "evil"
 
-    tree.region.expel(tree.zone.name, {stream_of(tree.zone): position})
+    tree.region.revoke_controller(tree.zone.name, {stream_of(tree.zone): position})
 
-    assert version(tree.region.state) == "honest"
-    held = tree.region.state.streams[stream_of(tree.zone)]
-    assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_REVOKED")
+    assert winning_version(tree.region.state) == "honest"
+    stream_state = tree.region.state.streams[stream_of(tree.zone)]
+    assert (stream_state.applied, stream_state.received, stream_state.quarantine_reason) == (1, 2, "STREAM_REVOKED")
 
 
-def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> None:
-    tree.region.expel(tree.zone.name, {})
+def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: CompromisedTree) -> None:
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
     [batch] = batches_of(tree.zone)
-    assert taken(tree.region, batch) is ReceiveResult.QUARANTINED
-    assert version(tree.region.state) == ""
+    assert receive_batch(tree.region, batch) is ReceiveResult.QUARANTINED
+    assert winning_version(tree.region.state) == ""
 
 
-def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(tree: Tree) -> None:
+def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
 
     tree.root.receive_from(tree.region)
     tree.zone.receive_from(tree.region)
 
     for controller in (tree.root, tree.region, tree.zone):
-        assert version(controller.state) == ""
-        assert contents(controller.replayed()) == contents(controller.state)
+        assert winning_version(controller.state) == ""
+        assert state_contents(controller.replayed()) == state_contents(controller.state)
 
 
-def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
+def test_lowest_position_of_several_revocations_applies(tree: CompromisedTree) -> None:
     for number in range(4):
         tree.zone.write_policy(ZONE, f"v{number}")
     tree.root.receive_from(tree.zone)
@@ -78,65 +86,65 @@ def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
     chain = chain_start(stream_of(tree.zone))
     chains = [chain := extend_chain(chain, batch.events) for batch in batches_of(tree.zone)]
     for last, by in ((3, tree.region), (1, tree.root), (2, tree.region)):
-        by.expel(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
+        by.revoke_controller(tree.zone.name, {stream_of(tree.zone): (last, chains[last - 1])})
     tree.root.receive_from(tree.region)
     tree.region.receive_from(tree.root)
-    assert version(tree.root.state) == version(tree.region.state) == "v0"
+    assert winning_version(tree.root.state) == winning_version(tree.region.state) == "v0"
 
 
-def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: Tree) -> None:
-    """The zone declares a domain below it after it was taken over; its controller's writes rest on that."""
-    evil = controller_below(tree.zone, "evil-control", "evil")
+def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: CompromisedTree) -> None:
+    """The compromised zone declares a child domain, and the child controller's writes depend on that record."""
+    evil = child_controller(tree.zone, "evil-control", "evil")
     evil.write_policy("evil", "evil", subject="policies/p2")
     tree.region.receive_from(tree.zone)
     tree.region.receive_from(evil)
     key = Key("evil", "policies/p2", POLICY)
-    assert version(tree.region.state, key) == "evil"
+    assert winning_version(tree.region.state, key) == "evil"
 
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
 
-    assert version(tree.region.state, key) == ""
+    assert winning_version(tree.region.state, key) == ""
     assert "evil" not in tree.region.state.authority.records
-    held = tree.region.state.streams[stream_of(evil)]
-    assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
+    stream_state = tree.region.state.streams[stream_of(evil)]
+    assert (stream_state.applied, stream_state.waiting_reason) == (0, "KEY_UNKNOWN")
 
 
-def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Tree) -> None:
+def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "v1")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
     before = tree.root.state.streams[StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)]
     position = (before.received, before.chain_hash)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.root.receive_from(tree.region)
-    assert version(tree.root.state) == ""
+    assert winning_version(tree.root.state) == ""
     others = {
-        stream: (held.received, held.chain_hash)
-        for stream, held in tree.root.state.streams.items()
+        stream: (stream_state.received, stream_state.chain_hash)
+        for stream, stream_state in tree.root.state.streams.items()
         if stream.origin.controller == tree.region.name and stream.domain == "region-a"
     }
     zone_control = StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
 
-    tree.root.expel(tree.region.name, {**others, zone_control: position})
+    tree.root.revoke_controller(tree.region.name, {**others, zone_control: position})
 
-    assert version(tree.root.state) == "v1"
-    assert contents(tree.root.replayed()) == contents(tree.root.state)
+    assert winning_version(tree.root.state) == "v1"
+    assert state_contents(tree.root.replayed()) == state_contents(tree.root.state)
 
 
-def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> None:
-    """The compromised controller tells one side another history than its parent."""
+def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: CompromisedTree) -> None:
+    """The compromised controller sends different histories to its parent and to another peer."""
     stream = stream_of(tree.zone)
     observer = tree.observer()
     observer.receive_from(tree.root)
     observer.receive_from(tree.region)
-    told = [
+    local_events = [
         event_pb2.Event(
             hlc=number, subject="policies/p9", policy=policy_pb2.PolicySpec(version="evil")
         ).SerializeToString()
         for number in (1, 2)
     ]
     chain = chain_start(stream)
-    for number, event in enumerate(told, 1):
+    for number, event in enumerate(local_events, 1):
         chain = extend_chain(chain, [event])
         batch = event_pb2.EventBatch(
             stream=stream_to_message(stream),
@@ -144,21 +152,21 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
             events=[event],
             signature=sign_chain(tree.zone.signer, stream, number, chain),
         )
-        assert taken(observer, batch) is ReceiveResult.ACCEPTED
+        assert receive_batch(observer, batch) is ReceiveResult.ACCEPTED
     tree.zone.write_policy(ZONE, "v1")
     tree.zone.write_policy(ZONE, "v2")
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
 
     for batch in (batch for commit in tree.region.commits for batch in commit.batches):
         observer.submit(partial(Proposal.receive, peer=tree.region.name, batch=batch))
 
-    assert version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
+    assert winning_version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
     assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONFLICT"
-    assert contents(observer.replayed()) == contents(observer.state)
+    assert state_contents(observer.replayed()) == state_contents(observer.state)
 
 
-def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
+def test_a_fork_of_a_revoked_stream_is_quarantined(tree: CompromisedTree) -> None:
     """A gap would close the link again after every reconnect, if neither side holds the valid version."""
     stream = stream_of(tree.zone)
     tree.zone.write_policy(ZONE, "v1")
@@ -170,20 +178,20 @@ def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
         events=held.events,
         signature=sign_chain(tree.zone.signer, stream, 2, extend_chain(bytes(32), held.events)),
     )
-    assert taken(tree.region, fork, tree.root.name) is ReceiveResult.GAP
+    assert receive_batch(tree.region, fork, tree.root.name) is ReceiveResult.GAP
 
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
 
-    assert taken(tree.region, fork, tree.root.name) is ReceiveResult.QUARANTINED
-    assert taken(tree.region, fork, tree.zone.name) is ReceiveResult.QUARANTINED
-    assert version(tree.region.state) == "v1"
+    assert receive_batch(tree.region, fork, tree.root.name) is ReceiveResult.QUARANTINED
+    assert receive_batch(tree.region, fork, tree.zone.name) is ReceiveResult.QUARANTINED
+    assert winning_version(tree.region.state) == "v1"
 
 
 # Who may revoke.
 
 
-def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> None:
-    sibling = controller_below(tree.region, "edge-a2-control", "edge-a2")
+def test_only_streams_of_downstream_controllers_can_be_revoked(tree: CompromisedTree) -> None:
+    sibling = child_controller(tree.region, "edge-a2-control", "edge-a2")
     tree.root.receive_from(tree.region)
     with pytest.raises(DomainOutOfScope):
         require_downstream_domain(sibling.state, "edge-a2", tree.root.name)
@@ -203,40 +211,42 @@ def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> No
         ("region", "region-a-control", "region-a", "SELF_GRANT"),
     ],
 )
-def test_revocation_from_downstream_is_rejected(tree: Tree, by: str, whose: str, domain: str, reason: str) -> None:
+def test_revocation_from_downstream_is_rejected(
+    tree: CompromisedTree, by: str, whose: str, domain: str, reason: str
+) -> None:
     writer: MemoryController = getattr(tree, by)
     revocation = records_pb2.StreamRevocation(controller=whose, domain=domain, incarnation="1", reason="x")
     writer.submit(lambda p: p.write(domain, f"controllers/{whose}", STREAM_REVOKED, revocation, principal="x"))
     tree.root.receive_from(writer)
-    held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
-    assert held.quarantine_reason == reason
+    stream_state = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
+    assert stream_state.quarantine_reason == reason
     assert tree.root.state.validity.restrictions.revoked_incarnation(whose) == ""
 
 
 # The next incarnation.
 
 
-def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: Tree) -> None:
+def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(tree: CompromisedTree) -> None:
     tree.zone.write_policy(ZONE, "evil")
     tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name, {})
+    tree.region.revoke_controller(tree.zone.name, {})
     tree.zone.receive_from(tree.region)
     with pytest.raises(SigningKeyNotActive, match="revoked"):
         tree.zone.write_policy(ZONE, "again")
     stolen, tree.zone.signer = tree.zone.signer, Ed25519Signer.generate()
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     with pytest.raises(SigningKeyNotActive):
         tree.zone.write_policy(ZONE, "not yet")
 
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive_from(tree.zone)
     tree.root.receive_from(tree.region)
     tree.root.receive_from(tree.zone)
 
-    assert version(tree.region.state) == version(tree.root.state) == "healed"
+    assert winning_version(tree.region.state) == winning_version(tree.root.state) == "healed"
     stream = StreamId(
         ZONE, tree.zone.identity.origin._replace(incarnation=f"{tree.zone.identity.incarnation}-2"), Lane.STATE
     )
@@ -250,8 +260,8 @@ def write_in_ungranted_generation(thief: MemoryController) -> None:
         thief.write_policy(ZONE, "evil")
 
 
-def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: Tree) -> None:
-    """Whoever holds the key writes as an incarnation of its own, before the revocation arrives."""
+def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tree: CompromisedTree) -> None:
+    """The thief writes under a new incarnation before the revocation arrives."""
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
@@ -261,43 +271,43 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(tre
     observer.receive(thief.name, thief.commits[-1].batches[0])
     observer.receive_from(tree.region)
 
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     observer.receive_from(tree.region)
 
-    assert version(observer.state) == ""
+    assert winning_version(observer.state) == ""
     assert observer.state.streams[stream_of(thief)].waiting_reason == "KEY_NOT_VALID"
 
 
-def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tree) -> None:
-    tree.zone.go_on_after("1")
+def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: CompromisedTree) -> None:
+    tree.zone.continue_after_incarnation("1")
     tree.zone.write_policy(ZONE, "restored")
     tree.zone.signer = Ed25519Signer.generate()
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     tree.region.grant_key(tree.zone.name, tree.zone.signer.public_key)
     tree.zone.receive_from(tree.region)
-    assert version(tree.zone.state) == ""
+    assert winning_version(tree.zone.state) == ""
 
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     tree.zone.write_policy(ZONE, "healed")
     tree.region.receive(tree.zone.name, tree.zone.commits[-1].batches[0])
-    assert version(tree.region.state) == "healed"
+    assert winning_version(tree.region.state) == "healed"
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: Tree, is_restored: bool) -> None:
+def test_restore_is_recorded_again_if_a_revocation_invalidates_it(tree: CompromisedTree, is_restored: bool) -> None:
     if is_restored:
-        tree.zone.go_on_after("1")
+        tree.zone.continue_after_incarnation("1")
     tree.zone.change_key(tree.region)
-    tree.region.expel(tree.zone.name)
+    tree.region.revoke_controller(tree.zone.name)
     tree.zone.receive_from(tree.region)
-    tree.zone.go_on()
+    tree.zone.start_next_incarnation()
     assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
 
 
-def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: Tree) -> None:
+def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(tree: CompromisedTree) -> None:
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
-    region.go_on_after("1")
-    revocation = region.expel(tree.zone.name)
+    region.continue_after_incarnation("1")
+    revocation = region.revoke_controller(tree.zone.name)
     region.submit(lambda p: truncate(p, {stream: event_pb2.BatchSignature()}, tree.root.name))
     assert region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name) == revocation.incarnation
 
@@ -305,24 +315,24 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
 # Any order.
 
 
-def history(chance: random.Random) -> Tree:
-    """A tree in which keys change, a zone is taken over, revoked and goes on."""
-    tree = Tree()
+def history(rng: random.Random) -> CompromisedTree:
+    """Builds a tree in which keys change, and a zone is compromised, is revoked and continues."""
+    tree = CompromisedTree()
     root, region, zone = tree.root, tree.region, tree.zone
-    branch = controller_below(zone, "branch-control", "branch")
+    branch = child_controller(zone, "branch-control", "branch")
 
     def write(by: MemoryController, domain: str) -> None:
-        by.write_policy(domain, f"v{chance.random()}", subject=f"policies/p{chance.randrange(2)}")
+        by.write_policy(domain, f"v{rng.random()}", subject=f"policies/p{rng.randrange(2)}")
 
     def sync() -> None:
         for above, below in ((root, region), (region, zone), (zone, branch)):
             above.receive_from(below)
             below.receive_from(above)
 
-    for _ in range(chance.randrange(2, 12)):
-        action = chance.randrange(7)
+    for _ in range(rng.randrange(2, 12)):
+        action = rng.randrange(7)
         if action == 0:
-            owner, parent = chance.choice([(root, None), (region, root), (zone, region), (branch, zone)])
+            owner, parent = rng.choice([(root, None), (region, root), (zone, region), (branch, zone)])
             owner.change_key(parent)
         elif action == 1:
             sync()
@@ -333,31 +343,31 @@ def history(chance: random.Random) -> Tree:
         else:
             write(zone, ZONE)
     region.receive_from(zone)
-    held = region.state.streams
+    stream_state = region.state.streams
     positions = {
-        stream: (held[stream].received, held[stream].chain_hash)
-        for stream in held
-        if stream.origin.controller == zone.name and chance.random() < 0.8
+        stream: (stream_state[stream].received, stream_state[stream].chain_hash)
+        for stream in stream_state
+        if stream.origin.controller == zone.name and rng.random() < 0.8
     }
-    for _ in range(chance.randrange(3)):
+    for _ in range(rng.randrange(3)):
         write(zone, ZONE)
         write(branch, "branch")
-    region.expel(zone.name, positions)
+    region.revoke_controller(zone.name, positions)
     zone.receive_from(region)
     zone.signer = Ed25519Signer.generate()
     region.grant_key(zone.name, zone.signer.public_key)
     zone.receive_from(region)
-    zone.go_on()
+    zone.start_next_incarnation()
     write(zone, ZONE)
-    if chance.random() < 0.4:
+    if rng.random() < 0.4:
         root.receive_from(region)
         streams = {
             stream: (held.received, held.chain_hash)
             for stream, held in root.state.streams.items()
-            if stream.origin.controller == region.name and chance.random() < 0.7
+            if stream.origin.controller == region.name and rng.random() < 0.7
         }
         write(region, ZONE)
-        root.expel(region.name, streams)
+        root.revoke_controller(region.name, streams)
     tree.branch = branch  # type: ignore[attr-defined]
     return tree
 
@@ -369,20 +379,20 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
     branch = tree.branch  # type: ignore[attr-defined]
     writers = [tree.root, tree.region, tree.zone, branch]
     outcomes = []
-    for chance in (random.Random(order), random.Random(order + 1)):
+    for rng in (random.Random(order), random.Random(order + 1)):
         streams: dict[StreamId, list[event_pb2.EventBatch]] = {}
         for batch in batches_of(*writers):
             streams.setdefault(stream_from_message(batch.stream), []).append(batch)
         observer = tree.observer()
         while streams:
-            stream = chance.choice(sorted(streams))
-            taken(observer, streams[stream].pop(0))
+            stream = rng.choice(sorted(streams))
+            receive_batch(observer, streams[stream].pop(0))
             if not streams[stream]:
                 del streams[stream]
-        # What was refused is sent again in the next session.
+        # Rejected events are resent in the next session.
         for _ in writers:
             for batch in batches_of(*writers):
-                taken(observer, batch)
+                receive_batch(observer, batch)
         assert records(observer.replayed()) == records(observer.state)
         outcomes.append(records(observer.state))
     assert outcomes[0] == outcomes[1]
@@ -391,23 +401,23 @@ def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
 @examples(percent=30)
 @given(st.integers(0, 2**32))
 def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None:
-    chance = random.Random(seed)
-    tree = history(chance)
+    rng = random.Random(seed)
+    tree = history(rng)
     branch = tree.branch  # type: ignore[attr-defined]
     observer = tree.observer()
     batches = batches_of(tree.root, tree.region, tree.zone, branch)
-    for batch in sorted(batches, key=lambda batch: (batch.first_sequence, chance.random())):
-        taken(observer, batch)
+    for batch in sorted(batches, key=lambda batch: (batch.first_sequence, rng.random())):
+        receive_batch(observer, batch)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
     state, store = FederationState(*fresh, whole.validity.preloaded), MemoryStore()
     store.follow(state)
     for commit in observer.commits:
         store.record_commit(state.apply(commit.offset, commit))
-        if chance.random() < 0.2:
-            store.store(lambda: chance.random() < 0.5)
+        if rng.random() < 0.2:
+            store.store(lambda: rng.random() < 0.5)
             state = store.restored(FederationState(*fresh))
             for later in observer.commits[state.next_offset : commit.offset + 1]:
                 store.record_commit(state.apply(later.offset, later))
-    assert contents(state) == contents(whole)
+    assert state_contents(state) == state_contents(whole)
     assert state.validity.is_final

@@ -26,9 +26,9 @@ from federation.writes.receive import EVENTS_REMOVED, ReceiveResult
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
-from tests.components import app_state, running_app
-from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on
-from tests.unit.federation.session_wire import connected
+from tests.support.builders.components import app_state, running_app
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, continue_fork_search
+from tests.unit.federation.session_wire import connect_and_sync
 
 DAY_MS = 86_400_000
 
@@ -42,7 +42,7 @@ def report(controller: MemoryController, version: str, node: str = "n1") -> Writ
 
 
 def keep_days(controller: MemoryController, days: int) -> int:
-    """Removes what was replaced more than some days ago. Returns how many events that were."""
+    """Prunes the events that were superseded more than the given days ago. Returns their number."""
     cutoff_ms = controller.now_ms - days * DAY_MS
     superseded = SupersededEventFinder(
         partial(can_prune_stream, controller.state, controller.identity.domain),
@@ -126,12 +126,12 @@ def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
 
 
 def test_peer_offline_beyond_retention_gets_current_values(root: MemoryController, region: MemoryController) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(9):
         report(region, f"v{number}", node=f"n{number % 2}")
     keep_days(region, 1)
-    _, above = connected(region, root)
-    assert set(above.results) == {ReceiveResult.ACCEPTED}
+    _, parent_end = connect_and_sync(region, root)
+    assert set(parent_end.results) == {ReceiveResult.ACCEPTED}
     ours = {key: raw for key, raw in view(region.state).items() if key.domain == "region-a"}
     theirs = {key: raw for key, raw in view(root.state).items() if key.domain == "region-a"}
     assert ours == theirs
@@ -141,35 +141,35 @@ def test_peer_offline_beyond_retention_gets_current_values(root: MemoryControlle
 def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = len(region.commits)
     for number in range(9):
         report(region, f"v{number}")
-    connected(region, root)
+    connect_and_sync(region, root)
     before = view(region.state)
     root.now_ms += 9 * DAY_MS
     assert keep_days(root, 1) == 8
     region.set_back(end)
-    region.go_on_after("1")
-    connected(region, root)
+    region.continue_after_incarnation("1")
+    connect_and_sync(region, root)
     assert view(region.state) == before
 
 
 def test_a_restored_parent_recovers_pruned_history_from_a_child(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     end = len(root.commits)
     for number in range(5):
         report(root, f"v{number}")
     assert keep_days(root, -1) == 4
     region.now_ms = root.now_ms
-    connected(region, root)
+    connect_and_sync(region, root)
     before = view(root.state)
     root.set_back(end)
-    root.go_on_after("1")
+    root.continue_after_incarnation("1")
 
-    connected(region, root)
+    connect_and_sync(region, root)
 
     assert view(root.state) == before
 
@@ -200,16 +200,17 @@ def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) 
 def test_a_child_cannot_vouch_for_collapsed_batches_of_a_revoked_stream(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "zone-control", "zone")
-    connected(region, root)
+    zone = child_controller(region, "zone-control", "zone")
+    connect_and_sync(region, root)
     stream = reports_of(region)
     report(region, "v1")
     [batch] = region.commits[-1].batches
     batch.events[0] = PRUNED_EVENT
     positions = {
-        each: (progress.received, progress.chain_hash) for each, progress in region.state.own_streams().items()
+        stream_id: (progress.received, progress.chain_hash)
+        for stream_id, progress in region.state.own_streams().items()
     }
-    root.expel(region.name, positions)
+    root.revoke_controller(region.name, positions)
 
     assert root.submit(lambda p: p.receive(zone.name, batch)) is ReceiveResult.QUARANTINED
     assert root.last_applied is not None
@@ -231,8 +232,8 @@ def test_forks_are_detected_among_pruned_events(
     keep_days(region, -1)
 
     position = PeerPosition(stream, 2, root.state.chain_hash(stream))
-    assert read_on(has_position(region.state, position), region.read) is not is_forked
-    batch = read_on(read_batch(region.state.streams[stream].index, stream, 3), region.read)
+    assert continue_fork_search(has_position(region.state, position), region.read) is not is_forked
+    batch = continue_fork_search(read_batch(region.state.streams[stream].index, stream, 3), region.read)
     result = root.submit(lambda p: p.receive(region.name, batch))
     assert result is (ReceiveResult.GAP if is_forked else ReceiveResult.ACCEPTED)
 
@@ -242,7 +243,7 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_batch_exceeds_the_buffer(
     root: MemoryController, region: MemoryController, is_inside: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.sync.bundle_forks.MAX_FORK_BYTES", 1)
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(5):
         report(region, f"v{number}")
     end, stream = len(region.commits), reports_of(region)
@@ -258,17 +259,17 @@ def test_a_bundle_repairs_a_fork_although_a_pruned_batch_exceeds_the_buffer(
     region.commits = local_commits
     region.set_back(len(local_commits))
     keep_days(region, -5)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
 
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
     detector = BundleForkDetector(scope, region.identity.incarnation)
-    read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+    continue_fork_search(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
     for batch in batches:
-        read_on(detector.add_batch(batch), region.read)
-    result = read_on(search := detector.compare(), region.read)
+        continue_fork_search(detector.add_batch(batch), region.read)
+    result = continue_fork_search(search := detector.compare(), region.read)
     while isinstance(result, event_pb2.EventBatch):
         offset = region.submit(partial(adopt, batch=result, peer=root.name))
-        result = read_on(search, region.read, offset)
+        result = continue_fork_search(search, region.read, offset)
     assert stream in result.local_truncations
     region.submit(lambda p: truncate(p, result.local_truncations, root.name, result.adopted_offset))
     for batch in batches[region.state.received(stream) :]:
@@ -283,7 +284,7 @@ def test_a_truncation_splits_batches_that_were_joined_meanwhile(
     for number in range(5):
         report(region, f"v{number}")
     stream = reports_of(region)
-    signature = read_on(read_signature(region.state, stream, 2), region.read)
+    signature = continue_fork_search(read_signature(region.state, stream, 2), region.read)
     keep_days(region, -1)
 
     region.submit(lambda p: truncate(p, {stream: signature}, root.name))
@@ -324,10 +325,10 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
     if is_pruned:
         assert keep_days(region, -1) == void_count
     root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     root.grant_key(region.name, region.signer.public_key)
     region.receive_from(root)
-    region.go_on()
+    region.start_next_incarnation()
 
     assert recover_pruned_values(region) == is_pruned
     root.receive(region.name, region.commits[-1].batches[0])
@@ -351,7 +352,7 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
     root.now_ms = region.now_ms
     root.receive_from(region)
     stream = reports_of(region)
-    signature = read_on(read_signature(region.state, stream, valid.sequence), region.read)
+    signature = continue_fork_search(read_signature(region.state, stream, valid.sequence), region.read)
     report(region, "void")
     assert keep_days(region, -1) == 1
     if cause == "fork repair":
@@ -359,10 +360,10 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
         assert key in region.state.voided.missing_predecessors
         return
     root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     root.grant_key(region.name, region.signer.public_key)
     region.receive_from(root)
-    region.go_on()
+    region.start_next_incarnation()
 
     assert recover_pruned_values(region) == 1
     root.receive(region.name, region.commits[-1].batches[0])
@@ -382,7 +383,7 @@ def test_a_void_claim_on_the_requesters_future_causes_no_endless_requests(
     claim = Dot(root.identity.origin, 10**9)
     region.submit(lambda p: p.write(*key, spec, principal="", context=(claim,)))
     root.receive_from(region)
-    root.expel(region.name, positions={})
+    root.revoke_controller(region.name, positions={})
     assert key in root.state.voided.missing_predecessors
 
     assert recover_pruned_values(root) == 0
@@ -396,7 +397,7 @@ def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
     root.submit(lambda p: move_node(p, "nodes/n1", "region-a", root.identity.domain, principal=""))
     late = report(region, "late")
     root.receive_from(region)
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     request = event_pb2.PrunedValueRequest(subject=late.subject, aspect=late.aspect, wanted=[dot_to_message(late.dot)])
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     root.submit(lambda p: p.write(*key, request, principal=""))
@@ -417,7 +418,7 @@ def test_a_compromised_controller_cannot_have_its_writes_copied(
     root.receive_from(region)
 
     assert recover_pruned_values(root) == 0
-    root.expel(region.name)
+    root.revoke_controller(region.name)
     assert recover_pruned_values(root) == 0
 
 
@@ -426,15 +427,15 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
 ) -> None:
     region.receive_from(root)
     value = report(region, "v1")
-    for each in (root, region):
-        each.go_on_after("1")
+    for controller in (root, region):
+        controller.continue_after_incarnation("1")
     wanted = [dot_to_message(value.dot), dot_to_message(Dot(region.identity.origin, 1_000))]
     request = event_pb2.PrunedValueRequest(subject=value.subject, aspect=value.aspect, wanted=wanted)
     key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
     region.submit(lambda p: p.write(*key, request, principal="x"))
     root.receive_from(region)
 
-    assert [recover_pruned_values(each) for each in (root, region, region)] == [0, 1, 0]
+    assert [recover_pruned_values(other_controller) for other_controller in (root, region, region)] == [0, 1, 0]
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
@@ -442,14 +443,14 @@ def test_a_collapsed_batch_cannot_hide_a_forgery_from_a_restored_parent(
     root: MemoryController, region: MemoryController, overlaps: bool
 ) -> None:
     region.receive_from(root)
-    zone = controller_below(region, "zone-control", "zone")
+    zone = child_controller(region, "zone-control", "zone")
     report(zone, "v1")
     region.receive_from(zone)
     backup, stolen_commits = len(region.commits), zone.commits[:]
     for version in ("v2", "v3"):
         report(zone, version)
     region.receive_from(zone)
-    region.expel(zone.name)
+    region.revoke_controller(zone.name)
     root.receive_from(region)
     collapsed = deepcopy(zone.commits[-1].batches[0])
     collapsed.events[0] = PRUNED_EVENT
@@ -460,12 +461,12 @@ def test_a_collapsed_batch_cannot_hide_a_forgery_from_a_restored_parent(
         collapsed.first_sequence -= 1
         collapsed.events.insert(0, forged.raw)
     region.set_back(backup)
-    region.go_on_after("1")
+    region.continue_after_incarnation("1")
     scope = LinkScope(region.state, "region-a", region.name, PeerRole.CHILD, zone.name, "zone")
     for batch in (zone.commits[-1].batches[0], collapsed):
         region.submit(partial(receive_on_link, scope=scope, batch=batch))
 
-    below, _ = connected(region, root)
+    child_end, _ = connect_and_sync(region, root)
 
-    assert below.comparison is not None
-    assert below.comparison.local_truncations[reports_of(zone)].sequence == 1
+    assert child_end.comparison is not None
+    assert child_end.comparison.local_truncations[reports_of(zone)].sequence == 1

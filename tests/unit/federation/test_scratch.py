@@ -9,7 +9,7 @@ from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.scratch import ScratchState
 from federation.state.state import FederationState
-from tests.federation_fixture import ROOT, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, child_controller, root_controller
 
 
 def describe(state: FederationState) -> object:
@@ -20,8 +20,14 @@ def describe(state: FederationState) -> object:
         dict(state.domains_of_subject),
         {kind: list(domains) for kind, domains in state.table.domains_of_kind.items()},
         {
-            stream: (each.received, each.applied, len(each.waiting), len(each.index), state.limit(stream))
-            for stream, each in state.streams.items()
+            stream: (
+                stream_state.received,
+                stream_state.applied,
+                len(stream_state.waiting),
+                len(stream_state.index),
+                state.limit(stream),
+            )
+            for stream, stream_state in state.streams.items()
         },
         {domain: record.SerializeToString() for domain, record in state.authority.records.items()},
         {name: state.keys.count_keys(name) for name in ("global-control", "other-control")},
@@ -46,13 +52,13 @@ def dump(value: object) -> object:
 
 def test_commits_change_only_the_scratch_state() -> None:
     root = root_controller()
-    region = controller_below(root, "region-control", "region")
+    region = child_controller(root, "region-control", "region")
     region.write_policy("region", "local")
     root.write_policy("region", "concurrent")
     root.write_policy("region", "new", subject="policies/p2")
-    controller_below(root, "other-control", "other")
+    child_controller(root, "other-control", "other")
     root.change_key()
-    root.expel("other-control")
+    root.revoke_controller("other-control")
     base, first_offset = region.replayed(), len(region.commits)
     region.receive_from(root)
     before, scratch = dump(base), ScratchState(base)

@@ -13,8 +13,14 @@ from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncT
 from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below
-from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller
+from tests.unit.federation.session_wire import (
+    connect_and_sync,
+    exchange_frames,
+    open_session,
+    policy_versions,
+    write_node,
+)
 
 
 def audit(controller: MemoryController, domain: str) -> None:
@@ -60,113 +66,113 @@ def test_new_child_learns_its_tree_position_and_both_sides_sync(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
-    below, above = connected(region, root)
-    assert (below.session.phase, above.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
-    assert (below.live, above.live) == (1, 1)
+    child_end, parent_end = connect_and_sync(region, root)
+    assert (child_end.session.phase, parent_end.session.phase) == (SyncPhase.SYNCING, SyncPhase.SYNCING)
+    assert (child_end.live, parent_end.live) == (1, 1)
     assert region.state.authority.get_path("region-a") == (ROOT, "region-a")
-    assert versions(root, "region-a") == {"v1"}
-    assert below.session.is_in_sync
-    assert above.session.is_in_sync
-    assert (below.session.peer_in_sync, above.session.peer_in_sync) == (True, True)
+    assert policy_versions(root, "region-a") == {"v1"}
+    assert child_end.session.is_in_sync
+    assert parent_end.session.is_in_sync
+    assert (child_end.session.peer_in_sync, parent_end.session.peer_in_sync) == (True, True)
 
 
 def test_opening_frames_are_sent_in_order(root: MemoryController, region: MemoryController) -> None:
-    below, above = connected(region, root)
-    for side in (below, above):
+    child_end, parent_end = connect_and_sync(region, root)
+    for side in (child_end, parent_end):
         assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
 
 
 def test_new_commits_are_streamed_in_both_directions(root: MemoryController, region: MemoryController) -> None:
-    below, above = connected(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
     region.write_policy("region-a", "up")
-    below.wake()
+    child_end.wake()
     root.write_policy(ROOT, "down")
-    above.wake()
-    exchange(below, above)
-    assert versions(root, "region-a") == {"up"}
-    assert versions(region, ROOT) == {"down"}
-    assert ReceiveResult.GAP not in below.results + above.results
+    parent_end.wake()
+    exchange_frames(child_end, parent_end)
+    assert policy_versions(root, "region-a") == {"up"}
+    assert policy_versions(region, ROOT) == {"down"}
+    assert ReceiveResult.GAP not in child_end.results + parent_end.results
 
 
 def test_both_sides_of_a_partition_converge_with_siblings_kept(
     root: MemoryController, region: MemoryController
 ) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     region.write_policy("region-a", "of the region")
     root.write_policy("region-a", "of the root", unconfirmed=True)
 
-    below, above = connected(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
 
-    assert versions(root, "region-a") == versions(region, "region-a")
-    assert versions(root, "region-a") == {"of the region", "of the root"}
+    assert policy_versions(root, "region-a") == policy_versions(region, "region-a")
+    assert policy_versions(root, "region-a") == {"of the region", "of the root"}
     assert root.state.conflicts.unrecorded.keys() == region.state.conflicts.unrecorded.keys()
-    assert below.session.is_in_sync
-    assert above.session.is_in_sync
+    assert child_end.session.is_in_sync
+    assert parent_end.session.is_in_sync
 
 
 def test_new_session_resends_nothing(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    connected(region, root)
-    below, above = connected(region, root)
-    assert below.batches_sent() == above.batches_sent() == []
-    assert below.session.is_in_sync
+    connect_and_sync(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
+    assert child_end.batches_sent() == parent_end.batches_sent() == []
+    assert child_end.session.is_in_sync
 
 
 def test_domains_in_sync_exchange_only_digests(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
-    connected(region, root)
+    connect_and_sync(region, root)
     write_node(root, ROOT)
-    below, _ = connected(region, root)
-    [positions] = [f.have_positions for f in below.sent if f.HasField("have_positions")]
+    child_end, _ = connect_and_sync(region, root)
+    [positions] = [f.have_positions for f in child_end.sent if f.HasField("have_positions")]
     assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
 def test_session_resumes_after_an_interruption(root: MemoryController, region: MemoryController) -> None:
-    connected(region, root)
+    connect_and_sync(region, root)
     for number in range(30):
         write_node(region, "region-a", size=60_000)
         region.write_policy("region-a", f"v{number}")
-    cut, above = opened(region, root)
+    cut, parent_end = open_session(region, root)
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
-    while cut.outgoing or above.outgoing:
+    while cut.outgoing or parent_end.outgoing:
         if root.state.received(stream) > 0:
             break
-        for one, other in ((cut, above), (above, cut)):
+        for one, other in ((cut, parent_end), (parent_end, cut)):
             if one.outgoing:
                 other.take(sync_pb2.Frame.FromString(one.outgoing.popleft()))
     reached = root.state.received(stream)
     assert 0 < reached < 30
 
-    below, above = connected(region, root)
+    child_end, parent_end = connect_and_sync(region, root)
 
     first = min(
         batch.first_sequence
-        for batch in below.batches_sent()
+        for batch in child_end.batches_sent()
         if batch.signature.sequence > reached and len(batch.events[0]) > 50_000
     )
     assert first == reached + 1
     assert root.state.received(stream) == 30
-    assert set(above.results) == {ReceiveResult.ACCEPTED}
+    assert set(parent_end.results) == {ReceiveResult.ACCEPTED}
 
 
 def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
-    connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
+    connect_and_sync(region, root)
     zone.write_policy("edge-a1", "v1")
-    connected(zone, region)
-    connected(region, root)
+    connect_and_sync(zone, region)
+    connect_and_sync(region, root)
     [sent] = [r for c in zone.commits for r in c.batches if r.stream.controller == zone.name]
     [held] = [r for c in root.commits for r in c.batches if r.stream.controller == zone.name]
     assert held == sent
 
 
-# What flows where.
+# Replication scope.
 
 
 def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    other = controller_below(root, "region-b-control", "region-b")
+    region = child_controller(root, "region-a-control", "region-a")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "not for region-a")
     root.receive_from(other)
     root.write_policy(ROOT, "for all")
@@ -174,10 +180,10 @@ def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root
     audit(root, "region-a")
     audit(region, "region-a")
 
-    connected(region, root)
+    connect_and_sync(region, root)
 
-    assert versions(region, ROOT) == {"for all"}
-    assert versions(region, "region-b") == set()
+    assert policy_versions(region, ROOT) == {"for all"}
+    assert policy_versions(region, "region-b") == set()
     assert {s.lane for s in region.state.streams if s.origin.controller == root.name} == {Lane.CONTROL}
     audits = {(s.domain, s.origin.controller) for s in root.state.streams if s.lane is Lane.AUDIT}
     assert audits == {(ROOT, root.name), ("region-a", root.name), ("region-a", region.name)}
@@ -186,43 +192,43 @@ def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(root
 def test_a_child_cannot_ask_for_the_events_of_a_sibling(
     root: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def asking(*arguments: Any) -> sync_pb2.Hello:
+    def build_modified_hello(*arguments: Any) -> sync_pb2.Hello:
         """A hello with field 10, in which a child once named further domains."""
         hello = build_hello(*arguments)
         hello.MergeFromString(b"\x52\x08region-b")
         return hello
 
-    monkeypatch.setattr("federation.sync.session.build_hello", asking)
-    region = controller_below(root, "region-a-control", "region-a")
-    other = controller_below(root, "region-b-control", "region-b")
+    monkeypatch.setattr("federation.sync.session.build_hello", build_modified_hello)
+    region = child_controller(root, "region-a-control", "region-a")
+    other = child_controller(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")
     root.receive_from(other)
-    connected(region, root)
-    assert versions(region, "region-b") == set()
+    connect_and_sync(region, root)
+    assert policy_versions(region, "region-b") == set()
 
 
 def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    below, above = connected(region, root)
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
-    below.wake()
+    region = child_controller(root, "region-a-control", "region-a")
+    child_end, parent_end = connect_and_sync(region, root)
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
+    child_end.wake()
     zone.write_policy("edge-a1", "v1")
     region.receive_from(zone)
-    below.wake()
-    exchange(below, above)
-    assert versions(root, "edge-a1") == {"v1"}
-    assert ReceiveResult.GAP not in above.results
-    assert above.closed is None
+    child_end.wake()
+    exchange_frames(child_end, parent_end)
+    assert policy_versions(root, "edge-a1") == {"v1"}
+    assert ReceiveResult.GAP not in parent_end.results
+    assert parent_end.closed is None
 
 
 def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(root: MemoryController) -> None:
-    region = controller_below(root, "region-a-control", "region-a")
-    _, above = connected(region, root)
+    region = child_controller(root, "region-a-control", "region-a")
+    _, parent_end = connect_and_sync(region, root)
     region.write_policy("global", "intruding")
     batches = sync_pb2.EventBatches(batches=region.commits[-1].batches[:1])
 
-    above.take(sync_pb2.Frame(batches=batches))
+    parent_end.take(sync_pb2.Frame(batches=batches))
 
-    assert above.closed is not None
-    assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "global" in above.closed.message
+    assert parent_end.closed is not None
+    assert parent_end.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
+    assert "global" in parent_end.closed.message

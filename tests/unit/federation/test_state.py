@@ -17,7 +17,7 @@ from federation.writes.receive import ReceiveResult
 from federation.writes.transfers import find_missing_transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.federation_fixture import ROOT, START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, START_MS, MemoryController, child_controller, root_controller
 
 POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
@@ -29,7 +29,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-a-control", "region-a")
+    return child_controller(root, "region-a-control", "region-a")
 
 
 def batches_of(controller: MemoryController) -> list[event_pb2.EventBatch]:
@@ -68,7 +68,7 @@ def records(state: FederationState) -> object:
 def test_replaying_the_log_reproduces_the_state(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1", request_id="r1")
     root.write_policy("region-a", "v2", unconfirmed=True)
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.now_ms += 3_600_000
     zone.write_policy("edge-a1", "v3")
     region.receive_from(zone)
@@ -114,7 +114,7 @@ def test_peer_timestamp_does_not_advance_the_next_writers_starting_clock(
 def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     root: MemoryController, region: MemoryController
 ) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
@@ -129,15 +129,15 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     stranger.receive_from(region)
     stranger.receive_from(root)
 
-    held = stranger.state.streams[stream]
-    assert (held.applied, len(held.waiting), held.waiting_reason) == (1, 0, "")
+    stream_state = stranger.state.streams[stream]
+    assert (stream_state.applied, len(stream_state.waiting), stream_state.waiting_reason) == (1, 0, "")
     winner = stranger.state.winner(key)
     assert winner is not None
     assert winner.body().version == "v1"
 
 
 def test_table_is_independent_of_record_order(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     zone.write_policy("edge-a1", "v2")
     sources = (root, region, zone)
@@ -146,14 +146,14 @@ def test_table_is_independent_of_record_order(root: MemoryController, region: Me
         stranger = MemoryController("observer", ROOT, root.root_signer)
         for source in (*sources[turn:], *sources[:turn]):
             stranger.receive_from(source)
-        assert not any(held.waiting for held in stranger.state.streams.values())
+        assert not any(stream_state.waiting for stream_state in stranger.state.streams.values())
         assert records(stranger.replayed()) == records(stranger.state)
         tables.append(dict(stranger.state.table.items()))
     assert tables[0] == tables[1] == tables[2]
 
 
 def test_pending_batch_with_several_grants_is_applied_once(root: MemoryController, region: MemoryController) -> None:
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
     declaration = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     in_domain = [r for r in batches_of(region) if r.stream.domain == "edge-a1"]
@@ -163,8 +163,8 @@ def test_pending_batch_with_several_grants_is_applied_once(root: MemoryControlle
     assert stranger.state.streams[declaration].waiting_reason == "KEY_UNKNOWN"
     stranger.receive_from(root)
 
-    held = stranger.state.streams[declaration]
-    assert (held.applied, held.received, len(held.waiting)) == (4, 4, 0)
+    stream_state = stranger.state.streams[declaration]
+    assert (stream_state.applied, stream_state.received, len(stream_state.waiting)) == (4, 4, 0)
     assert stranger.state.authority.get_path("edge-a1") == (ROOT, "region-a", "edge-a1")
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
@@ -183,7 +183,7 @@ def test_batch_stops_at_a_blocked_event_and_resumes_from_there(
     def get_version() -> str:
         return str(POLICY._replace(domain="edge-a1").require(observer.state).version)
 
-    controller_below(region, "edge-a1-control", "edge-a1")
+    child_controller(region, "edge-a1-control", "edge-a1")
     observer = MemoryController("observer", ROOT, root.root_signer)
     observer.receive_from(region)
     renew(root, "region-a")
@@ -202,14 +202,14 @@ def test_batch_stops_at_a_blocked_event_and_resumes_from_there(
     observer.receive(region.name, joined)
 
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
-    held = observer.state.streams[stream]
-    assert (held.received - held.applied, held.waiting_reason) == (2, "TERM_UNKNOWN")
+    stream_state = observer.state.streams[stream]
+    assert (stream_state.received - stream_state.applied, stream_state.waiting_reason) == (2, "TERM_UNKNOWN")
     assert get_version() == "v1"
     assert find_missing_transfer(observer.state, stream) == observer.state.authority.records["region-a"]
 
     observer.receive_from(root)
 
-    assert (held.applied, len(held.waiting)) == (held.received, 0)
+    assert (stream_state.applied, len(stream_state.waiting)) == (stream_state.received, 0)
     assert get_version() == "v2"
     assert records(observer.replayed()) == records(observer.state)
 
@@ -254,7 +254,7 @@ def test_evidence_of_rejected_batches_is_limited(root: MemoryController, region:
     assert len({q.batch.signature.chain_hash for q in kept}) == len(kept)
 
 
-# What it knows.
+# State queries.
 
 
 def test_request_is_cached_with_its_first_write(region: MemoryController) -> None:
@@ -290,7 +290,7 @@ def test_commits_with_control_batches_are_found_by_offset(region: MemoryControll
 
 def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: MemoryController) -> None:
     """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
-    zone = controller_below(region, "edge-a1-control", "edge-a1")
+    zone = child_controller(region, "edge-a1-control", "edge-a1")
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
     zone.now_ms += 24 * 3_600_000
     zone.write_policy("edge-a1", "from the future")
@@ -311,7 +311,7 @@ def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: Mem
 
 
 def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryController, region: MemoryController) -> None:
-    def told(controller: MemoryController) -> list[str]:
+    def list_notices(controller: MemoryController) -> list[str]:
         assert controller.last_applied is not None
         return [write.body().version for _, write in controller.last_applied.superseded]
 
@@ -329,9 +329,9 @@ def test_only_late_writes_of_a_superseded_master_are_reported(root: MemoryContro
     late = batches_of(region)[-1]
 
     root.receive(region.name, early)
-    assert told(root) == []
+    assert list_notices(root) == []
     root.receive(region.name, late)
-    assert told(root) == ["late"]
+    assert list_notices(root) == ["late"]
     winner = root.state.winner(POLICY)
     assert winner is not None
     assert winner.body().version == "late"

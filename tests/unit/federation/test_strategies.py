@@ -13,8 +13,8 @@ from federation.writes.placement import copy_late_writes, move_node
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
-from tests.components import app
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.components import app
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
@@ -28,24 +28,24 @@ class Fleet:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.region = controller_below(self.root, "region", REGION)
-        self.zone = controller_below(self.region, "zone", ZONE)
-        self.other = controller_below(self.region, "other", OTHER)
+        self.region = child_controller(self.root, "region", REGION)
+        self.zone = child_controller(self.region, "zone", ZONE)
+        self.other = child_controller(self.region, "other", OTHER)
         self.all = (self.root, self.region, self.zone, self.other)
         placement = records_pb2.Placement(domain=ZONE, epoch=1)
         self.zone.submit(lambda p: p.write(ZONE, NODE, PLACEMENT, placement, principal="user:a"))
         self.sync()
 
     def sync(self) -> None:
-        """Everybody receives what the others hold."""
+        """Replicates all events to all controllers."""
         for one, another in itertools.permutations(self.all, 2):
             one.receive_from(another)
 
     def write(self, *writers: MemoryController, domain: str = ZONE) -> None:
         """Each sets its name as the node's version, a second after the one before."""
         for writer in writers:
-            for each in self.all:
-                each.now_ms += 1000
+            for controller in self.all:
+                controller.now_ms += 1000
             body = node_pb2.DesiredState(components=app(writer.name))
             in_place = not writer.state.authority.is_master_of_record(writer.name, domain)
             writer.submit(
@@ -69,7 +69,7 @@ class Fleet:
         self.sync()
         key, found = DESIRED._replace(domain=domain), set()
         branch = (self.root, self.region, self.zone if domain == ZONE else self.other)
-        for state in (*(each.state for each in branch), self.root.replayed()):
+        for state in (*(controller.state for controller in branch), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
             reason = get_recorded_win_reason(build_conflict_values(key, state.siblings(key), state.rank))

@@ -14,7 +14,7 @@ from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 
 SET_ID = "0123456789abcdef0123456789abcdef"
 
@@ -38,7 +38,7 @@ class Export:
 
     def __init__(self, directory: Path, commits: int = 5, body_bytes: int = 20) -> None:
         self.directory = directory
-        self.region: MemoryController = controller_below(root_controller(), "region-a-control", "region-a")
+        self.region: MemoryController = child_controller(root_controller(), "region-a-control", "region-a")
         for i in range(commits):
             self.region.write_policy("region-a", f"{i}-{'x' * body_bytes}")
         self.keys = KnownKeys(self.region.name, self.region.signer)
@@ -71,7 +71,9 @@ class Export:
         """Reads all batches of a file. Raises `InvalidBundle`."""
         return list(batches_of(BundleReader(io.BytesIO(data), self.keys), private))
 
-    def signed_again(self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None) -> bytes:
+    def replace_manifest(
+        self, data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer | None = None
+    ) -> bytes:
         """Returns the file with another manifest, signed by the exporter unless `signer` is given."""
         return with_manifest(data, manifest, signer or self.region.signer)
 
@@ -83,9 +85,9 @@ def batches_of(reader: BundleReader, private: X25519PrivateKey | None = None) ->
 
 def with_manifest(data: bytes, manifest: bundle_pb2.Manifest, signer: Ed25519Signer) -> bytes:
     """Returns the file with another manifest, signed by `signer`."""
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=signer.key_id, signature=signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=signer.key_id, signature=signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + segments_of(data)
 

@@ -25,7 +25,7 @@ from souverix.formats.bundle.layout import AUDITORS, encode_for_signing, header
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.v1 import audit_pb2, signing_key_pb2
-from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 from tests.unit.formats.bundle_files import manifest_of, segments_of
 
 REGION, ZONE = "region-a", "edge-a1"
@@ -43,8 +43,8 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = root_controller()
-        self.region = controller_below(self.root, "region-a-control", REGION)
-        self.zone = controller_below(self.region, "edge-a1-control", ZONE)
+        self.region = child_controller(self.root, "region-a-control", REGION)
+        self.zone = child_controller(self.region, "edge-a1-control", ZONE)
         for number in range(4):
             note(self.root, "global", f"root.{number}")
             note(self.region, REGION, f"region.{number}")
@@ -60,7 +60,7 @@ class Tree:
         return self.root.root_signer.public_key
 
     def batches(self) -> list[event_pb2.EventBatch]:
-        """What an export by the root holds, in its order of effect."""
+        """Returns the contents of an export by the root, in the order in which they were applied."""
         return [
             batch
             for commit in self.root.commits
@@ -97,10 +97,10 @@ class Tree:
     def verified(self, data: bytes) -> AuditReport:
         return verify_audit(io.BytesIO(data), self.root_key)
 
-    def refusal(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
-        with pytest.raises(InvalidBundle) as refused:
+    def rejection_reason(self, data: bytes, root_key: bytes | None = None) -> BundleErrorReason:
+        with pytest.raises(InvalidBundle) as exc_info:
             verify_audit(io.BytesIO(data), root_key or self.root_key)
-        return refused.value.reason
+        return exc_info.value.reason
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def tree(tmp_path: Path) -> Tree:
 
 
 def stream_in(report: AuditReport, stream: StreamId) -> StreamReport:
-    return next(each for each in report.streams if each.stream == stream)
+    return next(entry for entry in report.streams if entry.stream == stream)
 
 
 def is_of(batch: event_pb2.EventBatch, stream: StreamId) -> bool:
@@ -120,7 +120,7 @@ def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) ->
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_failure is None
-    assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
+    assert all(stream.status is ProofStatus.VERIFIED for stream in report.streams)
     audits = {e.stream.domain: e.verified_events for e in report.streams if e.stream.lane is Lane.AUDIT}
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
@@ -151,7 +151,7 @@ def test_only_entries_written_after_a_stream_was_revoked_are_invalid(tree: Tree)
     }
     note(tree.zone, ZONE, "too late")
     tree.settle()
-    tree.region.expel(tree.zone.name, until_now)
+    tree.region.revoke_controller(tree.zone.name, until_now)
     tree.settle()
     report = tree.verified(tree.export())
     found = stream_in(report, ZONE_AUDIT)
@@ -162,8 +162,8 @@ def test_only_entries_written_after_a_stream_was_revoked_are_invalid(tree: Tree)
 
 def test_verification_fails_with_an_unrelated_root_key(tree: Tree) -> None:
     other = Ed25519Signer.generate().public_key
-    assert tree.refusal(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
-    assert tree.refusal(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
@@ -176,15 +176,15 @@ def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
     for root in (first, second, third):
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_failure is None
-        assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
-    assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
+        assert all(stream.status is ProofStatus.VERIFIED for stream in report.streams)
+    assert tree.rejection_reason(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_later_root_cannot_verify_an_export_without_the_chain(tree: Tree) -> None:
     new = Ed25519Signer.generate()
     tree.root.rotate_root(new)
     without = tree.export(chain=())
-    assert tree.refusal(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
+    assert tree.rejection_reason(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
     assert verify_audit(io.BytesIO(without), tree.root_key).first_failure is None
 
 
@@ -195,14 +195,14 @@ def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
     forged = sign_rotation([], named, thief, new)
     forged.old_public_key = tree.root_key
     for chain in ([forged], [*tree.root.state.keys.roots.rotations, forged]):
-        assert tree.refusal(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
+        assert tree.rejection_reason(tree.export(chain=chain)) is BundleErrorReason.ROOT_CHAIN_INVALID
     of_the_thief = sign_rotation([], named, thief, Ed25519Signer.generate())
     for key in (tree.root_key, new.public_key):
-        assert tree.refusal(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
+        assert tree.rejection_reason(tree.export(chain=[of_the_thief]), key) is BundleErrorReason.ROOT_UNKNOWN
 
 
 def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
-    """Whoever has the old root's key, and exports, cannot have another successor believed beside the stated one."""
+    """An exporter with the old root key cannot substitute another successor for the recorded one."""
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
     fork = sign_rotation([], named, tree.root.root_signer, Ed25519Signer.generate())
@@ -212,7 +212,7 @@ def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
 
 
 def test_sync_bundle_is_not_an_audit_export(tree: Tree) -> None:
-    assert tree.refusal(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
+    assert tree.rejection_reason(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
 
 
 # Whoever has the file changes it.
@@ -223,40 +223,40 @@ def test_every_bit_flip_is_detected(tree: Tree) -> None:
     for place in range(0, len(data), max(1, len(data) // 150)):
         changed = bytearray(data)
         changed[place] ^= 1
-        assert tree.refusal(bytes(changed)), place
+        assert tree.rejection_reason(bytes(changed)), place
 
 
 def test_truncation_and_appended_data_are_detected(tree: Tree) -> None:
     data = tree.export()
     for size in range(0, len(data), max(1, len(data) // 50)):
-        assert tree.refusal(data[:size]) in (BundleErrorReason.TRUNCATED, BundleErrorReason.NOT_A_BUNDLE), size
-    assert tree.refusal(data + b"\0") is BundleErrorReason.TRAILING_BYTES
+        assert tree.rejection_reason(data[:size]) in (BundleErrorReason.TRUNCATED, BundleErrorReason.NOT_A_BUNDLE), size
+    assert tree.rejection_reason(data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
 def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     batches = [batch for batch in tree.batches() if not is_of(batch, ZONE_AUDIT)]
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
-    assert tree.refusal(tree.export(batches, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
+    assert tree.rejection_reason(tree.export(batches, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
     less = tree.export(batches)
-    said = manifest_of(less).SerializeToString()
+    encoded = manifest_of(less).SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=tree.root.signer.key_id, signature=stranger.signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     data = header(len(signed)) + signed + segments_of(less)
-    assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
+    assert tree.rejection_reason(data) is BundleErrorReason.SIGNATURE_INVALID
 
 
 def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
     liar = MemoryController("edge-a1-control", "global", tree.root.root_signer)
     liar.signer = tree.zone.signer
-    assert tree.refusal(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
+    assert tree.rejection_reason(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
 
 
-# The exporter itself is in hostile hands: it signs what it likes.
+# A compromised exporter, which can sign anything.
 
 
 def signed_again(batch: event_pb2.EventBatch, by: Ed25519Signer) -> event_pb2.EventBatch:
-    """A first batch with a chain hash that fits, and a signature by a key of choice."""
+    """Returns a first batch with a matching chain hash, signed with the given key."""
     stream = stream_from_message(batch.stream)
     chain_hash = extend_chain(chain_start(stream), batch.events)
     signed = event_pb2.EventBatch(stream=batch.stream, first_sequence=1, events=batch.events)
@@ -298,7 +298,7 @@ def grants_left_out(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[eve
 
 
 def carried_over(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
-    """The region's entries, said to be the zone's."""
+    """Presents the region's entries as the zone's."""
     kept = [batch for batch in batches if not is_of(batch, ZONE_AUDIT)]
     region = StreamId(REGION, Origin("region-a-control", "1"), Lane.AUDIT)
     moved = []
@@ -330,12 +330,12 @@ def test_compromised_exporter_can_withhold_but_not_forge_entries(
     found = stream_in(report, ZONE_AUDIT)
     assert (found.status, found.reason, found.verified_events) == (status, reason, 0)
     assert report.first_failure is found
-    others = [each for each in report.streams if each.stream.domain != ZONE]
-    assert all(each.status is ProofStatus.VERIFIED for each in others)
+    others = [stream for stream in report.streams if stream.stream.domain != ZONE]
+    assert all(entry.status is ProofStatus.VERIFIED for entry in others)
 
 
 def with_batches_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
-    """An export whose one segment was written anew by the exporter; `change` gets the places of the zone's entries."""
+    """Returns an export whose only segment the exporter has rewritten. `change` gets the zone's entry indexes."""
     data = tree.export()
     manifest = manifest_of(data)
     [segment] = manifest.segments
@@ -346,9 +346,9 @@ def with_batches_changed(tree: Tree, change: Callable[[list[int], Any], None]) -
     stored = zstandard.ZstdCompressor().compress(plain)
     segment.size, segment.content_size = len(stored), len(plain)
     segment.sha256 = hashlib.sha256(stored).digest()
-    said = manifest.SerializeToString()
+    encoded = manifest.SerializeToString()
     signed = bundle_pb2.SignedManifest(
-        manifest=said, key_id=tree.root.signer.key_id, signature=tree.root.signer.sign(encode_for_signing(said))
+        manifest=encoded, key_id=tree.root.signer.key_id, signature=tree.root.signer.sign(encode_for_signing(encoded))
     ).SerializeToString()
     return header(len(signed)) + signed + stored
 
@@ -359,14 +359,14 @@ def test_reordered_batches_are_rejected(tree: Tree) -> None:
         batches[places[0]].CopyFrom(batches[places[1]])
         batches[places[1]].CopyFrom(one)
 
-    assert tree.refusal(with_batches_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.rejection_reason(with_batches_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_gap_in_entries_is_rejected(tree: Tree) -> None:
     def leave_out(places: list[int], batches: Any) -> None:
         del batches[places[1]]
 
-    assert tree.refusal(with_batches_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
+    assert tree.rejection_reason(with_batches_changed(tree, leave_out)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:

@@ -20,7 +20,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import node_pb2
-from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.agent_fixtures import NODE, ManualClock, open_database
 from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
@@ -30,7 +30,7 @@ class Node:
     """A node to which one of two contents never arrives."""
 
     def __init__(self, path: Path, *others: str) -> None:
-        store = database(path)
+        store = open_database(path)
         identity = AgentIdentity(store, NODE)
         self.components = Components(path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files")))
         self.backlog = Backlog(store, identity)
@@ -40,7 +40,7 @@ class Node:
             self.backlog,
             ConfigurationStore(path / "config", store, NODE),
             unmanaged_versions={},
-            clock=SetClock().clock(),
+            clock=ManualClock().clock(),
             random_source=lambda: 0.5,
             on_append=lambda: None,
             components=self.components,
@@ -61,17 +61,17 @@ class Node:
             await asyncio.Event().wait()
 
     async def deliver(self, desired: action_pb2.ResolvedConfig) -> None:
-        """Has the applier process a desired state."""
+        """Delivers a desired state to the applier."""
         self.applier.receive(desired)
         async with self.running():
             await until(lambda: not self.applier.is_working)
 
     def report(self, **measured: Measurement) -> node_pb2.ActualState:
         """Returns the node's report after these components were inspected."""
-        for name, each in measured.items():
+        for name, measurement in measured.items():
             directory = self.components.payload_directory(name).parent
             directory.mkdir(parents=True, exist_ok=True)
-            write_record(directory, ComponentRecord(measured=each))
+            write_record(directory, ComponentRecord(measured=measurement))
         states: list[node_pb2.ActualState] = []
         self.applier.reporter.describe = states.append
         self.applier.reporter.report_actual_state(force=True)
@@ -88,6 +88,6 @@ class Node:
             await work
 
 
-def wanted(version: str, digest: str) -> action_pb2.ResolvedConfig:
+def gateway_config(version: str, digest: str) -> action_pb2.ResolvedConfig:
     gateway = action_pb2.ResolvedComponent(target_version=version, payload_digest=digest)
     return action_pb2.ResolvedConfig(components={"gateway": gateway})

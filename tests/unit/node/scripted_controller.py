@@ -40,7 +40,7 @@ class Script:
 
 
 class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
-    """Records what agents send, and answers by its script."""
+    """Records the agents' frames, and replies according to a script."""
 
     def __init__(self) -> None:
         self.script = Script()
@@ -162,7 +162,7 @@ def _span(span_s: float) -> Duration:
 
 
 @asynccontextmanager
-async def serving(controller: ScriptedController) -> AsyncIterator[ScriptedController]:
+async def serve_controller(controller: ScriptedController) -> AsyncIterator[ScriptedController]:
     """Serves on a free port, or again on its earlier one."""
     server = grpc.aio.server()
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(controller, server)

@@ -20,11 +20,11 @@ UNSPECIFIED = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 
 
 def components(path: Path, **measured: Measurement) -> Components:
-    """Components with these measurements. The updating process runs: its lock is held by the caller."""
-    for name, each in measured.items():
+    """Components with these measurements. The caller holds the updater service's lock, so it appears to run."""
+    for name, measurement in measured.items():
         directory = path / "components" / name
         directory.mkdir(parents=True)
-        write_record(directory, ComponentRecord(measured=each))
+        write_record(directory, ComponentRecord(measured=measurement))
     declared = {name: ComponentSettings(updater="files") for name in measured}
     return Components(path, declared)
 
@@ -34,7 +34,7 @@ def _updated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Components, "_is_updater_running", lambda self: True)
 
 
-def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
+def describe_state(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
     state = node_pb2.ActualState()
     state.runtime.health = host
     known.describe(state)
@@ -56,7 +56,7 @@ def test_node_health_is_the_worst_of_host_and_component_health(
     tmp_path: Path, host: node_pb2.RuntimeHealth, gateway: str, expected: node_pb2.RuntimeHealth
 ) -> None:
     known = components(tmp_path, gateway=Measurement(version="1", health=gateway))
-    state = described(known, host)
+    state = describe_state(known, host)
     assert (state.runtime.health, state.components[0].version) == (expected, "1")
 
 
@@ -64,16 +64,16 @@ def test_node_health_is_the_worst_of_host_and_component_health(
 def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
     gateway, modem = (Measurement(version="1", config='{"a":1}'), Measurement(version="7", config='{"b":2}'))
 
-    state = described(components(tmp_path, gateway=gateway, modem=modem), OK)
+    state = describe_state(components(tmp_path, gateway=gateway, modem=modem), OK)
 
-    assert [(each.name, each.version, dict(each.configuration)) for each in state.components] == [
+    assert [(component.name, component.version, dict(component.configuration)) for component in state.components] == [
         ("gateway", "1", {"a": 1}),
         ("modem", "7", {"b": 2}),
     ]
 
 
 def test_health_is_unknown_without_the_updater_service(tmp_path: Path) -> None:
-    state = described(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
+    state = describe_state(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
     assert (state.runtime.health, state.runtime.health_reason) == (
         UNKNOWN,
         "gateway: the updater service is not running",
@@ -86,14 +86,14 @@ async def test_health_is_reported_as_unknown_when_inspections_stop(tmp_path: Pat
     known, changed = components(tmp_path, gateway=healthy), asyncio.Event()
     write_record(directory, ComponentRecord(measured=healthy, health_ttl_s=90))
     (directory / HEARTBEAT_FILE).touch()
-    assert described(known, OK).runtime.health == OK
+    assert describe_state(known, OK).runtime.health == OK
 
     async with asyncio.timeout(95):
         await known.run(changed, changed.set, lambda name, update: None)
-    assert described(known, OK).runtime.health == UNKNOWN
+    assert describe_state(known, OK).runtime.health == UNKNOWN
 
     os.utime(directory / HEARTBEAT_FILE, (1, 1))  # A heartbeat counts even if the clock was set back.
-    assert described(known, OK).runtime.health == OK
+    assert describe_state(known, OK).runtime.health == OK
 
 
 def test_persistent_target_is_stored_with_a_commands_target(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ async def test_changed_value_is_reported_immediately(tmp_path: Path, monkeypatch
 @pytest.mark.usefixtures("_updated")
 async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
-    told: list[str] = []
+    notified: list[str] = []
 
     async def start_after(*versions: str) -> None:
         history = tuple(
@@ -174,12 +174,12 @@ async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_p
         write_record(tmp_path / "components/gateway", ComponentRecord(history=history))
         stop = asyncio.Event()
         stop.set()
-        await known.run(stop, lambda: None, lambda name, update: told.append(update.target.version))
+        await known.run(stop, lambda: None, lambda name, update: notified.append(update.target.version))
 
     await start_after("2", "1")
     await start_after("2", "1")
     await start_after("4", "3", "2", "1")
-    assert told == ["1", "2", "3", "4"]
+    assert notified == ["1", "2", "3", "4"]
 
 
 async def test_command_fails_if_the_updater_service_is_not_running(
@@ -199,9 +199,9 @@ def test_update_waiting_for_content_is_reported(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
     known.pending_updates["gateway"] = Update(target=target, previous=Target(), reason="the link is closed")
-    [update] = described(known, OK).components[0].updates
-    told = (update.version, update.state, update.reason)
-    assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
+    [update] = describe_state(known, OK).components[0].updates
+    actual = (update.version, update.state, update.reason)
+    assert actual == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
 
 
 def test_partial_download_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:

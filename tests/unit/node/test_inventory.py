@@ -3,7 +3,7 @@ from __future__ import annotations
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.inventory import change_digest, collect_inventory, evaluate_health
 from souverix.v1 import node_pb2, observation_pb2
-from tests.unit.node.made_up import NOW_US
+from tests.unit.node.agent_fixtures import NOW_US
 
 GIB = 1024**3
 
@@ -34,7 +34,7 @@ def test_time_and_small_free_space_fluctuations_are_not_changes() -> None:
 def test_real_differences_are_changes() -> None:
     renamed = inventory()
     renamed.hostname = "other"
-    digests = {change_digest(each) for each in (inventory(), inventory(44 * GIB), renamed)}
+    digests = {change_digest(variant) for variant in (inventory(), inventory(44 * GIB), renamed)}
     assert len(digests) == 3
 
 

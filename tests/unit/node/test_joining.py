@@ -20,7 +20,7 @@ from souverix.trust.channels import ListenerTls
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, create_child_ca
 
 TOKEN = f"global.t1.{'0' * 64}"
 ZONE = "edge-zone-a1"
@@ -64,7 +64,7 @@ async def test_invalid_token_is_reported_before_connecting(tmp_path: Path) -> No
 
 def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
     """A certificate of a domain that a sibling of ZONE has named ZONE, too."""
-    namesake = authority_below(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
+    namesake = create_child_ca(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
     return tree.leaf(ZONE, kind, name, authority=namesake)
 
 
@@ -78,11 +78,11 @@ def test_renewed_certificate_from_another_domain_with_the_same_name_is_rejected(
         verify_issued_certificate(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
 
 
-class Wiping(join_pb2_grpc.JoinServiceServicer):
+class WipingListener(join_pb2_grpc.JoinServiceServicer):
     """An enrollment listener that orders every machine to wipe itself."""
 
-    def __init__(self, held: ReloadedCredentials) -> None:
-        self._held = held.current
+    def __init__(self, credentials: ReloadedCredentials) -> None:
+        self._held = credentials.current
 
     async def GetTrustAnchors(self, request: Any, context: Any) -> Any:  # noqa: N802
         chain, roots = map(to_der, self._held.certificates), map(to_der, self._held.roots)
@@ -99,18 +99,18 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: 
         "relay": certificate_tree.leaf(ZONE, Kind.RELAY, "relay-1"),
         "namesake": of_a_namesake(certificate_tree, Kind.CONTROLLER, f"{ZONE}-control"),
     }
-    held, listener = ReloadedCredentials(files[server]), grpc.aio.server()
-    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(held), listener)
-    tls = ListenerTls(held, require_certificates=False).credentials()
+    credentials, listener = ReloadedCredentials(files[server]), grpc.aio.server()
+    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(credentials), listener)
+    tls = ListenerTls(credentials, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
     try:
-        asking = fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+        order = fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
         if server == "controller":
-            assert await asking == ("wipe", ZONE)
+            assert await order == ("wipe", ZONE)
         else:
             with pytest.raises(JoinRejected, match="no credentials were sent"):
-                await asking
+                await order
     finally:
         await listener.stop(None)
 
@@ -118,7 +118,7 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(certificate_tree: 
 async def test_certificate_renewal_after_the_handshake_is_a_retryable_error(certificate_tree: CertificateTree) -> None:
     old = ReloadedCredentials(certificate_tree.leaf(ZONE, Kind.CONTROLLER, "old"))
     renewed, listener = ReloadedCredentials(certificate_tree.controller(ZONE)), grpc.aio.server()
-    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(renewed), listener)
+    join_pb2_grpc.add_JoinServiceServicer_to_server(WipingListener(renewed), listener)
     tls = ListenerTls(old, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()

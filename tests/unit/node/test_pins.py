@@ -11,7 +11,7 @@ from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedRotations
 from souverix.trust.documents import message_digest
 from souverix.v1.node_verification_pb2 import PinRotations
-from tests.signers import Signer, pins
+from tests.support.builders.signers import Signer, pins_text
 
 
 def test_rotations_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:
@@ -29,12 +29,12 @@ def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Pat
 
     def warnings(by_service: bool = False) -> str:
         found = find_pin_warnings(tmp_path / "node.toml", replace(settings, use_updater_service=by_service))
-        return "; ".join(each.message for each in found)
+        return "; ".join(finding.message for finding in found)
 
     assert warnings() == ""
     file.write_text("name =")
     assert "so all releases will be rejected: invalid TOML" in warnings()
-    file.write_text(pins(Signer("build").pinned("app")))
+    file.write_text(pins_text(Signer("build").pinned("app")))
     assert warnings() == (
         f"{file} has no signer for component modem, so its releases are installed without signature verification"
     )

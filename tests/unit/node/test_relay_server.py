@@ -20,7 +20,7 @@ from souverix.node.storage.statedir import open_database
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import public_key_hash
-from tests.unit.controller.enrolling import DOMAIN, laid_out
+from tests.unit.controller.enrollment_harness import DOMAIN, create_enrollment_files
 from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest
@@ -53,7 +53,7 @@ def relay(tmp_path: Path, session: RelaySession, times_s: list[float]) -> Iterat
 
 
 class Agent:
-    """An agent's stream at the relay. None ends what it sends."""
+    """An agent's stream at the relay. None closes its sending side."""
 
     def __init__(self, relay: RelayServer, node: str) -> None:
         self.requests: asyncio.Queue[Request | None] = asyncio.Queue()
@@ -89,22 +89,22 @@ async def test_late_disconnect_does_not_close_the_node_that_reuses_the_index(
 async def test_disconnected_agent_cannot_impersonate_the_node_that_reuses_its_index(
     relay: RelayServer, session: RelaySession
 ) -> None:
-    refused = Agent(relay, "refused")
+    rejection = Agent(relay, "refused")
     await until(lambda: len(session) == 1)
     session.receive(CLOSED, 0.0)
-    await refused.first
+    await rejection.first
     newcomer = Agent(relay, "newcomer")
     await until(lambda: len(session) == 1)
     list(session.messages(0.0))
-    refused.requests.put_nowait(Request(proof={}))
-    await until(refused.requests.empty)
+    rejection.requests.put_nowait(Request(proof={}))
+    await until(rejection.requests.empty)
     assert list(session.messages(0.0)) == []
-    await refused.leave()
+    await rejection.leave()
     await newcomer.leave()
 
 
 async def pause_s(relay: RelayServer) -> float:
-    """Returns for how long the next agent is sent away."""
+    """Returns the retry delay that the next agent receives."""
     agent = Agent(relay, "node")
     answer = await agent.first
     await agent.leave()
@@ -123,7 +123,7 @@ async def test_agent_backoff_grows_with_outage_length_and_site_size(relay: Relay
 
 
 async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_one(tmp_path: Path) -> None:
-    files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
+    files = create_enrollment_files(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")
     own = TrustFiles.in_directory(files).read()
     context = Mock(auth_context=lambda: {"x509_pem_cert": [own.leaf.public_bytes(Encoding.PEM)]})
     database = open_database(tmp_path / "relay.db", SCHEMA, "reports")
@@ -135,7 +135,7 @@ async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_on
         yield Request(hello={"node": "n1", "source": "s1", "oldest_report": 1})
         yield Request(replay_chunk={"first_sequence": 1, "signature": b"x", "tls_key_hash": b"another"})
 
-    assert [each async for each in relay.Connect(requests(), context)]
+    assert [reply async for reply in relay.Connect(requests(), context)]
     relay.flush()
     batch = store.get_batch("n1", "s1")
     database.close()

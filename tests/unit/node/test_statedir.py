@@ -11,8 +11,8 @@ from souverix.node.storage import statedir
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.state_format import STATE_FORMAT
 from souverix.node.storage.statedir import StateDir, open_read_only, open_when_writable
-from tests.small_disk import no_free_space
-from tests.unit.node.made_up import NODE
+from tests.support.small_disk import no_free_space
+from tests.unit.node.agent_fixtures import NODE
 
 
 def test_a_directory_serves_one_agent_at_a_time(tmp_path: Path) -> None:
@@ -77,9 +77,9 @@ async def test_directory_is_opened_once_the_disk_is_writable(monkeypatch: pytest
     tries = iter([DiskUnwritable("full"), DiskUnwritable("full"), None])
 
     def opens() -> str:
-        refusal = next(tries)
-        if refusal is not None:
-            raise refusal
+        rejection = next(tries)
+        if rejection is not None:
+            raise rejection
         return "opened"
 
     stop = asyncio.Event()

@@ -37,7 +37,7 @@ class Parent:
         self.sent_bytes = 0
         self.offsets: list[int] = []
         self.stop_at = self.wait_at = len(content)
-        self.go_on = asyncio.Event()
+        self.start_next_incarnation = asyncio.Event()
 
     async def send(self, digest: str, offset: int) -> PayloadChunks:
         self.offsets.append(offset)
@@ -47,7 +47,7 @@ class Parent:
             if at >= self.stop_at:
                 raise PayloadUnavailable("the link is down")
             if at >= self.wait_at:
-                await self.go_on.wait()
+                await self.start_next_incarnation.wait()
             data = self.content[at : at + CHUNK_BYTES]
             yield PayloadChunk(at, data, size_bytes)
             self.sent_bytes += len(data)
@@ -87,7 +87,7 @@ async def test_partial_payload_is_forwarded_while_it_downloads(tmp_path: Path) -
     first = await anext(pieces)
     assert first.data == CONTENT[:CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_PARTIAL
-    parent.go_on.set()
+    parent.start_next_incarnation.set()
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
 
@@ -143,7 +143,7 @@ async def test_file_corrupted_on_disk_is_downloaded_again(tmp_path: Path) -> Non
 
 async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained(tmp_path: Path) -> None:
     kept, old, used, new = (Parent(bytes([n]) * 1000) for n in range(4))
-    digests = [sha256_digest(each.content) for each in (kept, old, used, new)]
+    digests = [sha256_digest(release.content) for release in (kept, old, used, new)]
     await payloads_in(tmp_path, None, 3000).store_upload(digests[0], kept.send)
     for digest, parent in zip(digests[1:3], (old, used), strict=True):
         await read(payloads_in(tmp_path, parent, 3000), digest)
@@ -159,7 +159,7 @@ async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained
 
 async def test_payload_needed_for_rollback_is_not_evicted(tmp_path: Path) -> None:
     old, other, new = (Parent(bytes([n]) * 1000) for n in range(3))
-    digests = [sha256_digest(each.content) for each in (old, other, new)]
+    digests = [sha256_digest(release.content) for release in (old, other, new)]
     for digest, parent in zip(digests[:2], (old, other), strict=True):
         await read(payloads_in(tmp_path, parent), digest)
     os.utime(tmp_path / "cached" / payload_file_name(digests[0]), (1, 1))
@@ -206,7 +206,7 @@ async def test_download_continues_after_the_requester_disconnects(tmp_path: Path
     pieces = payloads.read(DIGEST, 0)
     await anext(pieces)
     await pieces.aclose()
-    parent.go_on.set()
+    parent.start_next_incarnation.set()
     assert await read(payloads) == CONTENT
     assert parent.offsets == [0]
     await payloads.stop()
@@ -216,13 +216,13 @@ async def test_upload_completes_a_stalled_download(tmp_path: Path) -> None:
     parent, uploader = Parent(), Parent()
     parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
-    asking = payloads.read(DIGEST, 0)
-    await anext(asking)
+    download = payloads.read(DIGEST, 0)
+    await anext(download)
     await payloads.store_upload(DIGEST, uploader.send)
     assert uploader.offsets == [CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).uploaded
     assert await payloads.list_complete() == [DIGEST]
     with pytest.raises(PayloadUnavailable, match="interrupted"):
-        async for _ in asking:
+        async for _ in download:
             pass
     assert await read(payloads) == CONTENT

@@ -15,7 +15,7 @@ from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Repo
 from souverix.transport.flow import FRAGMENT_LIMIT_BYTES, SLACK_BYTES, Flow, build_resumption, new_reassembler
 from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
-from tests.components import running_app
+from tests.support.builders.components import running_app
 
 MAX_BYTES = 200_000
 
@@ -44,7 +44,7 @@ class Peers:
         self.sender.start(Resumption(**build_resumption(self.reassembler)).held)
 
     def carry(self, frame: Any) -> Iterator[Any]:
-        """Yields what the receiver makes of each message."""
+        """Yields the receiver's result for each message."""
         message = self.sender.send(frame, 0.0)
         while message is not None:
             assert message.ByteSize() < FRAGMENT_LIMIT_BYTES + SLACK_BYTES + 100

@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRejected, Reason, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from tests.certificates import CertificateTree, authority_below
+from tests.support.builders.certificates import CertificateTree, create_child_ca
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def zone(certificate_tree: CertificateTree) -> IssuingCa:
     return certificate_tree.authorities["edge-zone-a1"]
 
 
-def presented(
+def issue_chain(
     authority: IssuingCa, at: datetime, kind: Kind = Kind.NODE, name: str = "n1"
 ) -> tuple[x509.Certificate, ...]:
     leaf = authority.issue(new_tls_key().public_key(), kind, name, at)
@@ -42,12 +42,12 @@ def presented(
 
 
 def reason_of(chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: datetime | None = None) -> Reason:
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         verify_chain(chain, tree.root.certificates, at or tree.made_at)
-    return refused.value.reason
+    return exc_info.value.reason
 
 
-def forged(
+def forge_certificate(
     issuer: IssuingCa,
     uris: list[str],
     *,
@@ -55,7 +55,7 @@ def forged(
     names: list[x509.GeneralName] | None = None,
     permitted: list[str] | None = None,
 ) -> tuple[IssuingCa, x509.Certificate]:
-    """A certificate as an authority in hostile hands would make it: its key signs whatever it likes."""
+    """Returns an arbitrary certificate, as a compromised CA could sign it."""
     key = new_tls_key()
     now = datetime.now(UTC)
     alternative = [*(x509.UniformResourceIdentifier(uri) for uri in uris), *(names or [])]
@@ -84,7 +84,7 @@ def forged(
 def test_chain_is_valid_in_any_order_and_with_the_root_included(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    leaf, *above = presented(zone, certificate_tree.made_at)
+    leaf, *above = issue_chain(zone, certificate_tree.made_at)
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     straight = verify_chain((leaf, *above), roots, at)
     assert verify_chain((leaf, *reversed(above), *roots), roots, at) == straight
@@ -96,7 +96,7 @@ def test_chain_is_valid_in_any_order_and_with_the_root_included(
 def test_chain_is_valid_only_while_every_certificate_is_valid(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    chain = presented(zone, certificate_tree.made_at)
+    chain = issue_chain(zone, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at - timedelta(days=1)) is (Reason.NOT_YET_VALID)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(hours=25)) is (Reason.EXPIRED)
     old = certificate_tree.authorities["region-a"]
@@ -105,20 +105,20 @@ def test_chain_is_valid_only_while_every_certificate_is_valid(
         brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, lifetime=timedelta(minutes=1)
     )
     authority = IssuingCa(brief_key, (brief, *old.certificates))
-    chain = presented(authority, certificate_tree.made_at)
+    chain = issue_chain(authority, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(minutes=2)) is (Reason.EXPIRED)
 
 
 def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTree) -> None:
     root = new_root(new_tls_key(), "souverix.test", "global", certificate_tree.made_at)
-    stranger = authority_below(root, "global", certificate_tree.made_at)
-    chain = presented(stranger, certificate_tree.made_at)
+    stranger = create_child_ca(root, "global", certificate_tree.made_at)
+    chain = issue_chain(stranger, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree) is Reason.UNKNOWN_ISSUER
     assert reason_of((*chain, *root.certificates), certificate_tree) is Reason.UNKNOWN_ISSUER
 
 
 def test_missing_and_unrelated_certificates_are_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    leaf, own, *above = presented(zone, certificate_tree.made_at)
+    leaf, own, *above = issue_chain(zone, certificate_tree.made_at)
     assert reason_of((leaf, *above), certificate_tree) is Reason.UNKNOWN_ISSUER
     alien = certificate_tree.authorities["region-b"].certificate
     assert reason_of((leaf, own, *above, alien), certificate_tree) is Reason.MALFORMED
@@ -132,28 +132,28 @@ def test_ca_can_issue_identities_only_for_its_own_domain(certificate_tree: Certi
         "spiffe://souverix.test/edge-zone-a2/node/n1",
         "spiffe://elsewhere.test/edge-zone-a1/node/n1",
     ):
-        _, leaf = forged(zone, [uri])
+        _, leaf = forge_certificate(zone, [uri])
         assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
 def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
-    """Its chain is good, but by another path; who knows the domain's authority is not deceived."""
+    """The chain is valid through another path, but a verifier that knows the domain's CA rejects it."""
     claimed = ["spiffe://souverix.test/region-b/ca/region-b"]
     below = ["x.edge-zone-a1.region-a.global.souverix.test"]
-    false_region, _ = forged(zone, claimed, ca=True, permitted=below)
-    _, leaf = forged(false_region, ["spiffe://souverix.test/region-b/user/admin"])
+    false_region, _ = forge_certificate(zone, claimed, ca=True, permitted=below)
+    _, leaf = forge_certificate(false_region, ["spiffe://souverix.test/region-b/user/admin"])
     at, roots = certificate_tree.made_at, certificate_tree.root.certificates
     chain = verify_chain((leaf, *false_region.intermediates), roots, at)
     assert chain.path == ("global", "region-a", "edge-zone-a1", "region-b")
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(leaf, [certificate_tree.authorities["region-b"].certificate], at)
-    assert refused.value.reason is Reason.UNKNOWN_ISSUER
+    assert exc_info.value.reason is Reason.UNKNOWN_ISSUER
 
 
 def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    _, leaf = forged(
+    _, leaf = forge_certificate(
         zone,
         ["spiffe://souverix.test/edge-zone-a1/controller/a1-control"],
         names=[x509.DNSName("region-a.global.souverix.test")],
@@ -161,8 +161,8 @@ def test_ca_cannot_widen_its_name_constraints(certificate_tree: CertificateTree,
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
     own = ["spiffe://souverix.test/cluster-1/ca/cluster-1"]
     for permitted in (None, ["region-a.global.souverix.test"]):
-        cluster, _ = forged(zone, own, ca=True, permitted=permitted)
-        _, leaf = forged(cluster, ["spiffe://souverix.test/cluster-1/node/n1"])
+        cluster, _ = forge_certificate(zone, own, ca=True, permitted=permitted)
+        _, leaf = forge_certificate(cluster, ["spiffe://souverix.test/cluster-1/node/n1"])
         assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
@@ -173,17 +173,17 @@ def test_leaf_cannot_issue_certificates(certificate_tree: CertificateTree, zone:
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", False),
         ("spiffe://souverix.test/edge-zone-a1/ca/edge-zone-a1", None),
     ):
-        node, _ = forged(zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"])
-        _, leaf = forged(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
+        node, _ = forge_certificate(zone, [uri], ca=ca, permitted=["edge-zone-a1.region-a.global.souverix.test"])
+        _, leaf = forge_certificate(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
         chain = (leaf, *node.intermediates)
         assert reason_of(chain, certificate_tree) is Reason.ISSUER_NOT_CA
 
 
 def test_ca_certificate_cannot_authenticate_a_client(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(zone.certificate, [zone.certificates[1]], certificate_tree.made_at)
-    assert refused.value.reason is Reason.NOT_A_LEAF
+    assert exc_info.value.reason is Reason.NOT_A_LEAF
 
 
 @pytest.mark.parametrize(
@@ -197,22 +197,22 @@ def test_ca_certificate_cannot_authenticate_a_client(certificate_tree: Certifica
 def test_certificate_must_contain_exactly_one_identity(
     certificate_tree: CertificateTree, zone: IssuingCa, uris: list[str]
 ) -> None:
-    _, leaf = forged(zone, uris)
+    _, leaf = forge_certificate(zone, uris)
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.NO_IDENTITY
 
 
 def test_leaf_is_verified_only_against_known_cas(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     at = certificate_tree.made_at
-    leaf = presented(zone, at)[0]
-    renewed = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
+    leaf = issue_chain(zone, at)[0]
+    renewed = create_child_ca(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
     assert check_issued(leaf, [renewed.certificate, zone.certificate], at) == zone.certificate
     for known in ([], [renewed.certificate], [certificate_tree.root.certificate]):
-        with pytest.raises(CertificateRejected) as refused:
+        with pytest.raises(CertificateRejected) as exc_info:
             check_issued(leaf, known, at)
-        assert refused.value.reason is Reason.UNKNOWN_ISSUER
-    with pytest.raises(CertificateRejected) as refused:
+        assert exc_info.value.reason is Reason.UNKNOWN_ISSUER
+    with pytest.raises(CertificateRejected) as exc_info:
         check_issued(leaf, [zone.certificate], at + timedelta(days=2))
-    assert refused.value.reason is Reason.EXPIRED
+    assert exc_info.value.reason is Reason.EXPIRED
 
 
 def test_ca_chain_is_verified_without_a_leaf(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
@@ -234,28 +234,28 @@ def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None
         (to_pem(certificates[:1] * (MAX_CHAIN_LENGTH + 1)), Reason.TOO_LARGE),
         (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", Reason.MALFORMED),
     ):
-        with pytest.raises(CertificateRejected) as refused:
+        with pytest.raises(CertificateRejected) as exc_info:
             parse_pem(data)
-        assert refused.value.reason is reason
+        assert exc_info.value.reason is reason
 
 
 def test_invalid_x509_version_is_rejected(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    leaf, *_ = presented(zone, certificate_tree.made_at)
+    leaf, *_ = issue_chain(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
     assert version_3 in to_der(leaf)
-    with pytest.raises(CertificateRejected) as refused:
+    with pytest.raises(CertificateRejected) as exc_info:
         parse_der(to_der(leaf).replace(version_3, version_67, 1))
-    assert refused.value.reason is Reason.MALFORMED
+    assert exc_info.value.reason is Reason.MALFORMED
 
 
 def test_mutated_certificate_is_rejected_without_crashing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
-    chance = Random(4)
-    leaf, *above = presented(zone, certificate_tree.made_at)
+    rng = Random(4)
+    leaf, *above = issue_chain(zone, certificate_tree.made_at)
     good = to_der(leaf)
     for _ in range(500):
         bad = bytearray(good)
-        for _ in range(chance.randint(1, 4)):
-            bad[chance.randrange(len(bad))] ^= 1 << chance.randrange(8)
+        for _ in range(rng.randint(1, 4)):
+            bad[rng.randrange(len(bad))] ^= 1 << rng.randrange(8)
         if bytes(bad) == good:
             continue
         with pytest.raises(TrustError):

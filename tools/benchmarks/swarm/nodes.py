@@ -1,4 +1,4 @@
-"""What the nodes of the load generator are, and what they report: the fields that a real agent fills.
+"""The specs and reports of the load generator's nodes, with the fields that a real agent fills.
 
 A node runs one component, which it has updated once, as its desired state says. A zone has few desired states. Each
 node has its own keys, ids, serial numbers and times. `node.go` adds the measurements, which change with each report.
@@ -40,7 +40,7 @@ def node_id(number: int) -> str:
     return f"site-{number:05}"
 
 
-def creation(number: int) -> node_pb2.CreateNodeRequest:
+def create_node_request(number: int) -> node_pb2.CreateNodeRequest:
     """Returns the request that makes a node known."""
     desired = _desired_state(number % DECLARATIONS)
     return node_pb2.CreateNodeRequest(node_id=node_id(number), spec=_spec(number), desired_state=desired)
@@ -108,14 +108,14 @@ def _desired_state(which: int) -> node_pb2.DesiredState:
 def actual_state(number: int) -> node_pb2.ActualState:
     """Returns the state that a node reports, without measurements."""
     desired = _desired_state(number % DECLARATIONS).components["gateway"]
-    chance = random.Random(number)
+    rng = random.Random(number)
     config_hash = compute_configuration_hash(desired.configuration)
-    applied_us = time.time_ns() // 1000 - chance.randrange(_MONTH_US)
+    applied_us = time.time_ns() // 1000 - rng.randrange(_MONTH_US)
     update = node_pb2.ComponentUpdate(
         version=desired.target_version,
         config_hash=config_hash,
         state=node_pb2.UPDATE_STATE_SUCCEEDED,
-        start_time=timestamp(applied_us - chance.randrange(60 * US_PER_S)),
+        start_time=timestamp(applied_us - rng.randrange(60 * US_PER_S)),
         update_time=timestamp(applied_us),
         previous_version="1.4.6",
     )

@@ -19,9 +19,9 @@ from controller.features.replicas import replicator
 from controller.rpc.host import Host
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
-from tests.unit.controller.enrolling import DOMAIN, laid_out
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
+from tests.unit.controller.enrollment_harness import DOMAIN, create_enrollment_files
 from tools.lab.channels import open_channel
 from tools.lab.processes import free_port
 from tools.lab.stubs import Stub
@@ -30,22 +30,22 @@ from tools.lab.waiting import until
 SBOM = json.dumps({"bomFormat": "CycloneDX", "specVersion": "1.5", "components": []}).encode()
 
 
-async def upload(stub: Stub, data: bytes) -> Any:
+async def upload_payload(stub: Stub, data: bytes) -> Any:
     first = payload_pb2.UploadPayloadRequest(digest=sha256_digest(data), size_bytes=len(data))
     pieces = (data[at : at + 500_000] for at in range(0, len(data), 500_000))
     rest = (payload_pb2.UploadPayloadRequest(data=piece) for piece in pieces)
     return await stub.UploadPayload(iter([first, *rest]))
 
 
-async def joined(call: Any) -> bytes:
-    return b"".join([each.data async for each in call])
+async def read_stream(call: Any) -> bytes:
+    return b"".join([reply.data async for reply in call])
 
 
 class Replicas:
     """The replicas, by id. All but the first listen on all addresses, like those of the chart."""
 
     def __init__(self, directory: Path, endpoint: str) -> None:
-        self.federation = laid_out(directory / "federation")
+        self.federation = create_enrollment_files(directory / "federation")
         self.hosts: dict[str, Host] = {}
         #: Each calls as an administrator.
         self.stubs: dict[str, Stub] = {}
@@ -85,8 +85,8 @@ class Replicas:
         await self.stop(name)
         shutil.rmtree(self._directory / name)
 
-    async def in_step(self, name: str) -> None:
-        """Waits until the others have all that a replica has, and it knows that."""
+    async def wait_until_copied(self, name: str) -> None:
+        """Waits until a replica knows that the other replicas have copied all its content."""
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
             await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
 
@@ -106,9 +106,9 @@ async def replicas(
     monkeypatch.setattr(replicator, "STORE_RETRY_S", 0.1)
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
-    made = Replicas(tmp_path, etcd.endpoint)
+    replicas = Replicas(tmp_path, etcd.endpoint)
     try:
-        await made.start("r1")
-        yield made
+        await replicas.start("r1")
+        yield replicas
     finally:
-        await made.stop()
+        await replicas.stop()

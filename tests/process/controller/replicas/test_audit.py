@@ -8,10 +8,10 @@ from controller.app import FEATURES
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1 import replica_pb2
-from tests.etcd_process import EtcdProcess
-from tests.processes import ProcessStarter
+from tests.support.processes.etcd_process import EtcdProcess
+from tests.support.processes.starter import ProcessStarter
 from tests.unit.controller.features.audit.auditor import OF_REPLICAS, Auditor
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 
 async def test_every_replica_write_has_a_complete_audit_entry(
@@ -19,10 +19,10 @@ async def test_every_replica_write_has_a_complete_audit_entry(
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
-        top = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
-        await top.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
-        check = Auditor(top.stub)
+        root = await federation.start_root(lambda: EtcdLog(EtcdAccess(endpoints=[etcd.endpoint]), "/audit"))
+        await root.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
+        check = Auditor(root.stub)
         await check("DeleteReplica", "delete", "r2 ->", replica="r2")
     assert check.checked == OF_REPLICAS

@@ -18,9 +18,9 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import artifact_pb2, audit_pb2, node_pb2, payload_pb2
-from tests.process.controller.replicas.replicated import SBOM, Replicas, joined, upload
-from tests.unit.controller.enrolling import DOMAIN
-from tests.unit.controller.features.rotation.rotating import INTERVALS
+from tests.process.controller.replicas.replicated import SBOM, Replicas, read_stream, upload_payload
+from tests.unit.controller.enrollment_harness import DOMAIN
+from tests.unit.controller.features.rotation.rotation_tree import INTERVALS
 from tools.lab.channels import open_channel
 from tools.lab.rotation import FINISH, SWITCH, Operator
 from tools.lab.stubs import Stub
@@ -44,8 +44,8 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     await replicas.start("r2")
     await replicas.stop("r2")
     missed_from, log = first.state.next_offset, first.log
-    for each in replaced:
-        await (to_thread(operator.start_root) if each == "root" else to_thread(operator.start, DOMAIN))
+    for target in replaced:
+        await (to_thread(operator.start_root) if target == "root" else to_thread(operator.start, DOMAIN))
         for step in (SWITCH, FINISH):
             await to_thread(operator.advance, DOMAIN, step)
     for _ in range(30):
@@ -62,7 +62,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
         lambda: (own.current.ca_chain, own.current.roots) == (wanted.current.ca_chain, wanted.current.roots),
         "the new chain and root",
     )
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
     assert second.keys.store.shared.entries == first.keys.store.shared.entries
@@ -86,7 +86,7 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
         async with open_channel(f"127.0.0.1:{second.listeners.port}", (), tls) as channel:
             return str((await Stub(channel).GetPayloadOwners(request)).problem)
 
-    await upload(replicas.stubs["r1"], b"image")
+    await upload_payload(replicas.stubs["r1"], b"image")
     await replicas.stubs["r1"].UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     await replicas.stop("r1")
     second = await replicas.start("r2")
@@ -95,8 +95,8 @@ async def test_content_is_not_reported_missing_until_the_stores_are_compared(rep
     assert "r1" in await doubt()
 
     await replicas.start("r1")
-    await replicas.in_step("r1")
+    await replicas.wait_until_copied("r1")
     request = payload_pb2.DownloadPayloadRequest(digest=sha256_digest(b"image"))
-    assert await joined(replicas.stubs["r2"].DownloadPayload(request)) == b"image"
+    assert await read_stream(replicas.stubs["r2"].DownloadPayload(request)) == b"image"
     assert await codes(b"never uploaded", b"never reported") == {grpc.StatusCode.NOT_FOUND}
     assert not await doubt()

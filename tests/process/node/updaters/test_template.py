@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.node.updaters.calling import NOT_NOW, UPDATERS, Target, Updater, write_config
+from tests.unit.node.updaters.updater_harness import NOT_NOW, UPDATERS, Target, Updater, write_config
 
 
 def release(path: Path, version: str) -> Target:
-    """A program that tells its version, with a configuration."""
+    """Builds a release with a configuration and a program that prints its version."""
     path.mkdir()
     program = path / "program"
     program.write_text(f"#!/bin/sh\necho {version}\n")
@@ -36,9 +36,9 @@ def updater(tmp_path: Path, old: Target) -> Updater:
         "CONFIG": str(place / "config.json"),
         "RESTART": '"$PROGRAM" --version > "$CONFIG.running"',
     }
-    made = Updater(UPDATERS / "template", place, settings)
-    made.do("stage", "apply", "commit", target=old)
-    return made
+    updater = Updater(UPDATERS / "template", place, settings)
+    updater.do("stage", "apply", "commit", target=old)
+    return updater
 
 
 def state(updater: Updater) -> list[str]:
@@ -66,7 +66,7 @@ def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
 
 def test_recovers_from_a_kill_at_any_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
     for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
-        for _ in updater.cut_at_every_step(verb, target, tmp_path):
+        for _ in updater.interrupt_at_every_step(verb, target, tmp_path):
             assert updater.inspect()["version"] in {"1.0", "2.0"}
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
 

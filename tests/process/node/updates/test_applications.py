@@ -35,9 +35,9 @@ from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
 from souverix.trust.secret_values import encrypt_secret
-from tests.process.secret_search import files_with
-from tests.signers import Signer, pins
-from tests.tar_releases import application
+from tests.process.secret_search import files_leaking
+from tests.support.builders.signers import Signer, pins_text
+from tests.support.builders.tar_releases import application
 from tests.unit.node.updates.soaking_node import HOOK
 from tools.lab.swtpm import Swtpm
 
@@ -78,8 +78,8 @@ class Node:
     def step(self) -> None:
         self.now_s += 10
         self._applications.refresh(self.components)
-        for each in self.components.values():
-            each.step()
+        for component in self.components.values():
+            component.step()
 
     def follow(self, target: Target, name: str = "web") -> Update:
         write_record(self.shared(name), target)
@@ -90,7 +90,7 @@ class Node:
         pytest.fail(str(self.components[name].record))
 
     def files(self) -> list[str]:
-        return sorted(each.name for each in (self.apps / "web").iterdir())
+        return sorted(path.name for path in (self.apps / "web").iterdir())
 
     def calls(self) -> list[str]:
         file = self.apps / "calls"
@@ -124,7 +124,7 @@ def test_data_survives_removal_but_not_a_purge(node: Node) -> None:
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_rollback_uses_the_previous_releases_commands(node: Node, is_pinned: bool) -> None:
     if is_pinned:
-        node.pins_file.write_text(pins(OWNER.pinned("*")))
+        node.pins_file.write_text(pins_text(OWNER.pinned("*")))
     bad = node.release("2", application("web", "2", CHECK="false"))
     assert node.follow(replace(bad, config="{}")).state is UpdateState.ROLLED_BACK
     assert node.files() == ["data"]
@@ -151,7 +151,7 @@ def test_application_cannot_take_over_resources_that_it_does_not_own(
     (node.apps / "precious").mkdir(parents=True)
     assert reason in node.follow(node.release("1", content, name), name).reason
     node.follow(Target(updater=PURGED), name)
-    assert [each.name for each in node.apps.iterdir()] == ["precious"]
+    assert [path.name for path in node.apps.iterdir()] == ["precious"]
 
 
 def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: Node) -> None:
@@ -165,7 +165,7 @@ def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: No
 def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node) -> None:
     target = replace(node.release("1", application("web", "1", "systemd")), updater="systemd")
     assert "is not allowed by applications.updaters" in node.follow(target).reason
-    node.pins_file.write_text(pins(OWNER.pinned("own")))
+    node.pins_file.write_text(pins_text(OWNER.pinned("own")))
     target = node.release("2")
     assert "no signer is pinned for web" in node.follow(target).reason
     for state in (UpdateState.APPLYING, UpdateState.ROLLING_BACK, UpdateState.COMMITTING):
@@ -278,12 +278,12 @@ def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
     node.start(root)
     node.step()
     assert (config.read_text(), config.stat().st_mode & 0o777) == ('{"a":"open-sesame-now"}', 0o600)
-    modes = [each.stat().st_mode & 0o777 for each in config.resolve().parents[:4]]
+    modes = [parent.stat().st_mode & 0o777 for parent in config.resolve().parents[:4]]
     assert modes == [0o755, 0o711, 0o711, 0o711], "programs of other users can follow a link"
     assert node.calls() == ["start web 1"] * 2
-    assert not files_with(node.path, "open-sesame-now")
+    assert not files_leaking(node.path, "open-sesame-now")
     assert node.follow(Target(updater=REMOVED)).state is UpdateState.SUCCEEDED
-    assert not files_with(tmpfs_path, "open-sesame-now")
+    assert not files_leaking(tmpfs_path, "open-sesame-now")
 
 
 def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> None:

@@ -24,7 +24,7 @@ from souverix.node.updates.records import (
 from souverix.node.updates.states import UpdateState
 from souverix.payloads.files import payload_file_name
 from souverix.payloads.platforms import oci_architecture
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 
 OWN, OTHER = oci_architecture(os.uname().machine), "s390x"
 
@@ -39,7 +39,7 @@ esac
 
 
 class Node:
-    """The updating process, with the files of an agent. `staged` is the last archive that its updater got."""
+    """The updater service, with the files of an agent. `staged` is the last archive that its updater got."""
 
     def __init__(self, path: Path, work_dir: str = "of-the-service") -> None:
         self.directory, self.staged = path / "components/app", path / "staged.tar"
@@ -54,7 +54,7 @@ class Node:
         return self.directory / "payloads" / payload_file_name(digest)
 
     def fetch(self, digest: str, architecture: str = OWN) -> Target:
-        """Does what the agent does for an image, and returns its target."""
+        """Stores an image as the agent would, and returns its target."""
         image = self.blobs.image(digest, architecture)
         self.file(digest).parent.mkdir(exist_ok=True)
         for blob in image.blobs:
@@ -99,7 +99,7 @@ def test_tampered_blob_is_downloaded_again_and_never_reaches_the_updater(tmp_pat
     update = node.update(target)
     assert (update.state, update.reason) == (UpdateState.STAGING, f"image blob {swapped} is corrupt")
     assert not node.staged.exists()
-    assert [each for each in target.payloads if not node.file(each).exists()] == [swapped]
+    assert [payload for payload in target.payloads if not node.file(payload).exists()] == [swapped]
     assert node.update(node.fetch(digest)).state is UpdateState.SUCCEEDED
 
 

@@ -33,14 +33,14 @@ from souverix.node.updates.verifier import handle_request
 from souverix.node.updates.work_directory import migrate_verification_state
 from souverix.payloads.platforms import oci_architecture
 from souverix.trust.documents import sha256_digest
-from tests.images import Blobs
-from tests.signers import Signer, pins, rotation
+from tests.support.builders.images import Blobs
+from tests.support.builders.signers import Signer, pins_text, rotation
 from tools.lab.layers import layer
 
 OWNER, NEXT = Signer("owner"), Signer("next")
-PINS = pins(OWNER.pinned("app", signs_pins=True), require_statement=["app"])
+PINS = pins_text(OWNER.pinned("app", signs_pins=True), require_statement=["app"])
 
-#: It believes all that it is told, also without `stage`. A version that begins with "bad" does not come up.
+#: An updater that trusts all its input, even without `stage`. Versions with the prefix "bad" fail to start.
 UPDATER = """\
 #!/bin/sh
 cd "$HOME_DIR"
@@ -104,7 +104,7 @@ class Node:
         self.fetched(digest).parent.mkdir(parents=True, exist_ok=True)
         self.fetched(digest).write_text(version)
         documents = [signer.statement(digest, version, counter)] if counter else []
-        signatures = tuple(base64.b64encode(each).decode() for each in documents)
+        signatures = tuple(base64.b64encode(document).decode() for document in documents)
         release = Release(digest=digest, signatures=signatures)
         return Target(version=version, payload=digest, release=release)
 
@@ -113,7 +113,7 @@ class Node:
 
     def offer(self, *rotations: bytes) -> None:
         (self.state_dir / OFFERED_FILE).unlink(missing_ok=True)
-        encoded = encode_rotations(each.decode() for each in rotations)
+        encoded = encode_rotations(succession.decode() for succession in rotations)
         (self.state_dir / OFFERED_FILE).write_bytes(encoded)
 
     def run(self, target: Target | None = None) -> str:
@@ -155,7 +155,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    """A node that runs version 2. To save time, the verifier is no process of its own."""
+    """A node that runs version 2. To save time, the verifier runs in process."""
     monkeypatch.setattr(verification, "_run_verifier", handle_request)
     node = Node(tmp_path)
     assert node.run(node.release("2", 2)) == "2"
@@ -166,7 +166,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 def test_rejected_release_is_not_staged_until_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
     assert (node.read("calls"), node.refusal) == ("", "the release is not signed")
-    assert [each.state for each in node.record.history] == [UpdateState.FAILED, UpdateState.SUCCEEDED]
+    assert [entry.state for entry in node.record.history] == [UpdateState.FAILED, UpdateState.SUCCEEDED]
     assert (node.report.grade, node.report.signer, node.report.counter) == (VerificationGrade.STATEMENT, "owner", 2)
     node.start()
     assert node.run(replace(node.release("2"), config="{}")) == "2"
@@ -263,7 +263,7 @@ def test_update_staged_before_signers_were_pinned_is_not_verified(node: Node) ->
 
 
 def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
-    node.offer(rotation(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins_text(NEXT.pinned("app"), generation=2), [OWNER]))
     assert (node.run(), node.report.grade) == ("2", VerificationGrade.NONE)
     node.run(node.release("2", 2, NEXT))
     assert (node.report.grade, node.report.signer, node.read("calls")) == (VerificationGrade.STATEMENT, "next", "")
@@ -298,9 +298,9 @@ def test_service_inherits_the_counter_from_the_agent_process(node: Node) -> None
 
 def test_key_rotation_stays_active_when_later_withheld(node: Node) -> None:
     assert node.run(node.release("3", 3, NEXT)) == "2"
-    node.offer(rotation(pins(NEXT.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins_text(NEXT.pinned("app"), generation=2), [OWNER]))
     assert node.run() == "3"
-    node.offer(rotation(pins(OWNER.pinned("app"), generation=2), [OWNER]))
+    node.offer(rotation(pins_text(OWNER.pinned("app"), generation=2), [OWNER]))
     node.start()
     assert node.run(node.release("4", 4)) == "3"
     assert node.report.pins.generation == 2

@@ -49,9 +49,9 @@ from tests.unit.controller.neighbours import (
     PINNED_VERSION,
     ROLES,
     SECRET_DOMAIN,
-    Answer,
-    neighbours_in,
+    CallOutcome,
     request_for,
+    run_neighbours,
 )
 
 pytestmark = pytest.mark.usefixtures("confinement")
@@ -59,10 +59,10 @@ pytestmark = pytest.mark.usefixtures("confinement")
 EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "20"))
 FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
 
-#: The controllers that the people of zone A call.
+#: The controllers that the users of zone A call.
 CALLED = ("zone-a", "region", "global", "zone-b")
 
-#: What global may demand of all domains: the method that sets it, and its request.
+#: The requirements that global can impose on all domains, each as a method and its request.
 DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
     "verified software": (
         "UpdateSupplyPolicy",
@@ -107,7 +107,7 @@ seeds = st.integers(0, 2**32)
 
 
 class HostileZone(RuleBasedStateMachine):
-    """One federation, and what the people of zone A do to it."""
+    """A federation under attack from the users of zone A."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ class HostileZone(RuleBasedStateMachine):
         directory = Path(self._resources.enter_context(tempfile.TemporaryDirectory()))
         running = contextlib.AsyncExitStack()
         self._resources.callback(lambda: self._run(running.aclose()))
-        self._fleet = self._run(running.enter_async_context(neighbours_in(directory)))
+        self._fleet = self._run(running.enter_async_context(run_neighbours(directory)))
         #: The highest role that each may have in zone A.
         self._highest = {who: Role(role) for who, role in ROLES.items()}
         self._view_of_b: dict[str, Any] | None = None
@@ -142,7 +142,7 @@ class HostileZone(RuleBasedStateMachine):
             elif self._view_of_b is not None and failure is None:
                 self.heal()
 
-    # What they try.
+    # Attacks.
 
     @rule(
         who=people,
@@ -151,10 +151,10 @@ class HostileZone(RuleBasedStateMachine):
         seed=seeds,
     )
     def call(self, who: str, at: str, methods: list[str], seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         for method in methods:
-            request = guessed_request(method, chance, self._known)
-            self._turn_pages(who, at, method, request, chance)
+            request = guessed_request(method, rng, self._known)
+            self._turn_pages(who, at, method, request, rng)
 
     @rule(who=people, at=own_places, node=st.sampled_from([*OWN_NODES, *NODES_OF_B]), seed=seeds)
     def read_a_node(self, who: str, at: str, node: str, seed: int) -> None:
@@ -195,7 +195,7 @@ class HostileZone(RuleBasedStateMachine):
     def restore_what_lost(self, who: str, at: str) -> None:
         for reply in self._try(who, at, "ListConflicts", domain="zone-a").replies:
             for conflict in reply.conflicts:
-                for value in (each for each in conflict.values if not each.winner):
+                for value in (value for value in conflict.values if not value.winner):
                     fields = {"controller": value.controller, "sequence": value.sequence}
                     self._try(who, at, "RestoreConflictValue", name=conflict.name, **fields)
                 self._try(who, at, "MergeConflict", name=conflict.name)
@@ -260,11 +260,11 @@ class HostileZone(RuleBasedStateMachine):
         self._run(self._fleet.heal())
         self.look()
 
-    # What must hold.
+    # Invariants.
 
     @rule()
     def look(self) -> None:
-        """Lets all writes arrive, and checks what they have done."""
+        """Waits for all writes to replicate, and checks their effects."""
         self._run(self._fleet.sync())
         assert self._sessions_of_others() == self._sessions, "a session of others has ended"
         assert self._run(self._fleet.view_of_b()) == self._view_of_b, "zone B has changed"
@@ -277,7 +277,7 @@ class HostileZone(RuleBasedStateMachine):
             for who in (*ROLES, "friend"):
                 held = grants.for_principal(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
-                assert all(highest.includes(each.role) for each in held), f"{who}'s rights have grown"
+                assert all(highest.includes(binding.role) for binding in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
                 foreign = ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
                 for domain in foreign:
@@ -310,20 +310,20 @@ class HostileZone(RuleBasedStateMachine):
 
     # Calls.
 
-    def _try(self, who: str, at: str, method: str, **fields: Any) -> Answer:
+    def _try(self, who: str, at: str, method: str, **fields: Any) -> CallOutcome:
         return self._send(who, at, method, request_for(method, fields))
 
-    def _send(self, who: str, at: str, method: str, request: Any) -> Answer:
+    def _send(self, who: str, at: str, method: str, request: Any) -> CallOutcome:
         answer = self._run(self._fleet.call(who, at, method, request))
-        told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
+        description = f"{who} at {at}: {method}({' '.join(str(request).split())})"
         if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
-            note(told)
-        assert MARK not in answer.text, told
+            note(description)
+        assert MARK not in answer.text, description
         # The zone's log has the policies of the domains above it, and its admin may save the log.
-        assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", told
-        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{told}: {answer.refusal}"
+        assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", description
+        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{description}: {answer.refusal}"
         if method == "ReplayLog" and not answer.refusal:
-            assert at == "zone-a", told
+            assert at == "zone-a", description
             self._run(self._fleet.restart_for_replay())
         resolves_conflict = method in ("RestoreConflictValue", "MergeConflict")
         if resolves_conflict and who == "admin" and not answer.refusal:
@@ -332,23 +332,23 @@ class HostileZone(RuleBasedStateMachine):
             self._learn(reply)
         return answer
 
-    def _turn_pages(self, who: str, at: str, method: str, request: Any, chance: random.Random) -> None:
+    def _turn_pages(self, who: str, at: str, method: str, request: Any, rng: random.Random) -> None:
         """Sends a request. If the answer has a token, sends it again with changed ones."""
         for field, token in list(_tokens(self._send(who, at, method, request)))[:1]:
             for domain in ("zone-b", "zone-b", "zone-b", "global"):
-                setattr(request, field, changed_token(token, domain, chance))
+                setattr(request, field, changed_token(token, domain, rng))
                 self._send(who, at, method, request)
 
     def _learn(self, reply: Any) -> None:
         for field, value in reply.ListFields():
             if field.message_type is not None and "name" in field.message_type.fields_by_name:
-                for each in value if field.is_repeated else [value]:
-                    names = self._known.get(each.name.partition("/")[0])
-                    if names is not None and each.name not in names:
-                        names.append(each.name)
+                for item in value if field.is_repeated else [value]:
+                    names = self._known.get(item.name.partition("/")[0])
+                    if names is not None and item.name not in names:
+                        names.append(item.name)
 
 
-def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
+def _tokens(answer: CallOutcome) -> Iterator[tuple[str, str]]:
     """Yields the tokens in an answer, each with the field of the request that takes it."""
     for reply in answer.replies:
         for field in ("next_page_token", "resume_token"):
@@ -370,7 +370,7 @@ def test_hostile_zone_cannot_affect_other_domains() -> None:
         run_state_machine_as_test(HostileZone, settings=search)
 
 
-def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
+def run_steps(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
     zone = HostileZone()
     try:
         zone.begin(demand=demand)
@@ -383,19 +383,19 @@ def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
 @pytest.mark.parametrize("who", ROLES)
 def test_no_method_breaks_zone_isolation(who: str) -> None:
     calls = [{"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)]
-    play("nothing", [("call", each) for each in calls])
+    run_steps("nothing", [("call", call) for call in calls])
 
 
 def test_enforced_key_cannot_be_removed_by_a_rollout_null_or_mode() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2} for number, way in enumerate(OVERRIDING)
     ]
-    play("nothing", [step for each in tries for step in (("roll_out_and_override", each), ("look", {}))])
+    run_steps("nothing", [step for attempt in tries for step in (("roll_out_and_override", attempt), ("look", {}))])
 
 
 @pytest.mark.parametrize("name", FAULTS)
 def test_injected_bug_is_detected(name: str) -> None:
     fault = FAULTS[name]
-    play(fault.demand, fault.steps)
+    run_steps(fault.demand, fault.steps)
     with fault.plant(), pytest.raises(AssertionError, match=fault.found):
-        play(fault.demand, fault.steps)
+        run_steps(fault.demand, fault.steps)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.machine import Machine
-from tests.processes import ProcessStarter
-from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
+from tests.support.processes.machine import Machine
+from tests.support.processes.starter import ProcessStarter
+from tests.unit.node.updaters.updater_harness import NOT_NOW, REFUSED, Target, Updater
 from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -112,7 +112,7 @@ class Device:
         self.machine.run("systemctl", "restart", "rauc")
 
     def bundle(self, version: str, build: str = "") -> Target:
-        """Makes a signed bundle."""
+        """Builds a signed bundle."""
         content = self.place / f"bundle-{version}{build}"
         content.mkdir()
         content.joinpath("rootfs.img").write_bytes(f"{version}{build}".encode().ljust(4096, b"\0"))
@@ -136,16 +136,16 @@ def device(shared: Path) -> Iterator[Device]:
 def updater(device: Device, shared: Path) -> Updater:
     """The updater of a device that runs version 1.0."""
     asked = device.place / "restart"
-    made = Updater(shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine)
+    updater = Updater(shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine)
     old = device.bundle("1.0")
-    made.do("stage", target=old)
-    assert made.call("apply", old)[0] == NOT_NOW
+    updater.do("stage", target=old)
+    assert updater.call("apply", old)[0] == NOT_NOW
     device.restart()
-    made.do("apply", "commit", target=old)
-    return made
+    updater.do("apply", "commit", target=old)
+    return updater
 
 
-def running(device: Device, version: str) -> dict[str, str]:
+def expected_inspection(device: Device, version: str) -> dict[str, str]:
     """What `inspect` prints if the device runs the bundle of a version."""
     digest = Target(version, device.place / f"{version}.raucb").digest
     return {"version": version, "digest": digest, "health": "ok"}
@@ -155,31 +155,31 @@ def test_update_and_rollback(updater: Updater, device: Device) -> None:
     new = device.bundle("2.0")
     updater.do("stage", target=new)
     device.restart()  # the power fails
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
     device.place.joinpath("restart").unlink()
     assert updater.call("apply", new)[0] == NOT_NOW
     assert device.place.joinpath("restart").exists()
     device.restart()
     updater.do("apply", target=new)
-    assert updater.inspect() == running(device, "2.0")
+    assert updater.inspect() == expected_inspection(device, "2.0")
 
     assert updater.call("rollback", Target("1.0"))[0] == NOT_NOW
     device.restart()
     updater.do("rollback", "commit", target=Target("1.0"))
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
 
 def test_different_bundle_with_the_same_version_is_installed(updater: Updater, device: Device) -> None:
     other = device.bundle("1.0", "other")
     updater.do("stage", target=other)
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
     assert updater.call("apply", other)[0] == NOT_NOW
     device.restart()
     updater.do("apply", target=other)
     assert updater.inspect()["digest"] == other.digest
 
-    # Nothing is known of a slot that somebody else has written.
+    # A slot that was written manually is unknown.
     old = Target("1.0", device.place / "1.0.raucb")
     device.machine.run("rauc", "install", str(old.payload))
     device.machine.run("rauc", "status", "mark-active", "other")
@@ -190,7 +190,7 @@ def test_different_bundle_with_the_same_version_is_installed(updater: Updater, d
     updater.do("stage", target=old)
     device.machine.run("rauc", "status", "mark-active", "other")
     device.restart()
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
 
 def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device) -> None:
@@ -202,7 +202,7 @@ def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device
     assert code == REFUSED
     assert output == "the machine rebooted, but is not running this version\n"
     updater.do("rollback", target=Target("1.0"))
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
     # The soak of 1.0 fails now. Its rollback target was in the slot that has the bad version.
     primary = device.place.joinpath("primary").read_text()

@@ -1,4 +1,4 @@
-"""A registry whose answers a test scripts: for what no real one here has, and for what no good one does."""
+"""A scripted registry, for features that the real test registry lacks and for misbehaviour."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from souverix.cli.images.repository import Repository
-from tests.images import Blobs
+from tests.support.builders.images import Blobs
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int = 200
     body: bytes | Iterable[bytes] = b""
     headers: Mapping[str, str] = {}
@@ -33,7 +33,7 @@ class ScriptedRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.address = f"127.0.0.1:{self.server_port}"
         self.blobs = Blobs()
-        self.answers: dict[str, Answer | Callable[[Request], Answer]] = {}
+        self.answers: dict[str, HttpResponse | Callable[[Request], HttpResponse]] = {}
         self.requests: list[Request] = []
         self.opened: list[Repository] = []
 
@@ -44,16 +44,16 @@ class ScriptedRegistry(ThreadingHTTPServer):
         return self.opened[-1]
 
     def tag(self, name: str, digest: str) -> None:
-        """Lets a tag name a manifest."""
-        self.answers[f"/v2/app/manifests/{name}"] = Answer(body=self.blobs[digest])
+        """Points a tag at a manifest."""
+        self.answers[f"/v2/app/manifests/{name}"] = HttpResponse(body=self.blobs[digest])
 
-    def answer(self, request: Request) -> Answer:
+    def answer(self, request: Request) -> HttpResponse:
         path = urlsplit(request.target).path
         self.requests.append(request)
         if answer := self.answers.get(path):
             return answer(request) if callable(answer) else answer
         data = None if "/referrers/" in path else self.blobs.get(path.rpartition("/")[2])
-        return Answer(404) if data is None else Answer(body=data)
+        return HttpResponse(404) if data is None else HttpResponse(body=data)
 
 
 @contextlib.contextmanager

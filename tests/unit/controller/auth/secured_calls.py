@@ -1,4 +1,4 @@
-"""Calls that show a certificate, and the controller of a region that checks them."""
+"""Fake calls that present a client certificate, and a regional authenticator that checks them."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from souverix.internal.v1 import records_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
-from tests.certificates import CertificateTree
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
-class SecuredCall:
-    """What a gRPC context says of a TLS connection."""
+class TlsCallContext:
+    """A fake gRPC context for a TLS connection."""
 
-    def __init__(self, shown: Credentials | None) -> None:
-        self._shown = shown
+    def __init__(self, presented: Credentials | None) -> None:
+        self._shown = presented
 
     def auth_context(self) -> dict[str, list[bytes]]:
         found = {"transport_security_type": [b"ssl"]}
@@ -41,17 +41,17 @@ class SecuredCall:
 
 
 class Region:
-    """Bearers of region-a's controller, with a clock that stands until it is moved."""
+    """The client authenticator of region-a's controller, with a manual clock."""
 
     def __init__(self, tree: CertificateTree) -> None:
         self.tree = tree
         self.now = tree.made_at
         self.root = root_controller()
-        self.controller = controller_below(self.root, "region-a-control", "region-a")
+        self.controller = child_controller(self.root, "region-a-control", "region-a")
         self.held = ReloadedCredentials(tree.controller("region-a"))
         self.authenticator = CertificateAuthenticator(self.held, self.controller.state, lambda: self.now)
 
-    def state_authority(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
+    def publish_ca(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
         """A parent's statement, as bootstrap makes it."""
         writer = by or self.controller
         record = records_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
@@ -61,13 +61,13 @@ class Region:
         if writer.last_applied is not None:
             self.authenticator.on_commit(writer.last_applied)
 
-    def refusal(self, shown: Credentials | None) -> str:
-        with pytest.raises(ClientRejected) as refused:
-            self.authenticator.authenticate(SecuredCall(shown))
-        return refused.value.reason
+    def rejection_reason(self, presented: Credentials | None) -> str:
+        with pytest.raises(ClientRejected) as exc_info:
+            self.authenticator.authenticate(TlsCallContext(presented))
+        return exc_info.value.reason
 
 
-def leaf(
+def issue_leaf(
     region: Region,
     domain: str,
     kind: Kind = Kind.USER,

@@ -18,14 +18,14 @@ from controller.rpc.calls import get_caller
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
-from tests.clock import Clock
-from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
+from tests.support.clock import Clock
+from tests.support.fakes.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
 
 RULES = TokenRules(PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(seconds=5), timedelta(hours=1))
 
 
 class Call:
-    """What a gRPC context says of a call over TLS."""
+    """A fake gRPC context for a TLS call."""
 
     def __init__(self, *metadata: tuple[str, str | bytes]) -> None:
         self._metadata = metadata
@@ -44,7 +44,7 @@ class Call:
 
 
 class Listener:
-    """People of region-a's controller, with a clock that stands until it is moved."""
+    """The user authenticator of region-a's controller, with a manual clock."""
 
     def __init__(self, directory: Path) -> None:
         self.now = utc_now()
@@ -52,16 +52,16 @@ class Listener:
         self.keys = self.provider.write(directory / "jwks.json")
         self.people = OidcAuthenticator(ReloadedTokenKeys(self.keys), RULES, "region-a", lambda: self.now)
 
-    def token(self, name: str = "alice", **said: Any) -> str:
-        return self.provider.token(name, at=self.now, **said)
+    def token(self, name: str = "alice", **claims: Any) -> str:
+        return self.provider.token(name, at=self.now, **claims)
 
-    def refusal(self, *metadata: tuple[str, str | bytes]) -> str:
-        with pytest.raises(ClientRejected) as refused:
+    def rejection_reason(self, *metadata: tuple[str, str | bytes]) -> str:
+        with pytest.raises(ClientRejected) as exc_info:
             self.people.authenticate(Call(*metadata))
-        return refused.value.reason
+        return exc_info.value.reason
 
 
-def shown(token: str, scheme: str = "Bearer") -> tuple[str, str]:
+def authorization_header(token: str, scheme: str = "Bearer") -> tuple[str, str]:
     return ("authorization", f"{scheme} {token}")
 
 
@@ -71,7 +71,7 @@ def listener(tmp_path: Path) -> Listener:
 
 
 def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_domain(listener: Listener) -> None:
-    call: Any = Call(shown(listener.token()))
+    call: Any = Call(authorization_header(listener.token()))
     with identity_scope(listener.people.authenticate(call)):
         caller = get_caller(call)
     assert (caller.principal, caller.issued_by, caller.groups) == ("oidc:alice@corp", "region-a", ("group:noc@corp",))
@@ -80,41 +80,41 @@ def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_dom
 
 @pytest.mark.parametrize("scheme", ["bearer", "BEARER"])
 def test_authorization_scheme_is_case_insensitive(listener: Listener, scheme: str) -> None:
-    assert listener.people.authenticate(Call(shown(listener.token(), scheme)))
+    assert listener.people.authenticate(Call(authorization_header(listener.token(), scheme)))
 
 
 def test_anything_but_a_single_token_is_rejected(listener: Listener) -> None:
     good = listener.token()
-    assert listener.refusal() == "TOKEN_MISSING"
+    assert listener.rejection_reason() == "TOKEN_MISSING"
     for entry in (good, f"Basic {good}", "Bearer", "", "Bearer \u00fc", b"Bearer \xff"):
-        assert listener.refusal(("authorization", entry)) == "TOKEN_MALFORMED"
-    assert listener.refusal(shown(good), shown(good)) == "TOKEN_MALFORMED"
+        assert listener.rejection_reason(("authorization", entry)) == "TOKEN_MALFORMED"
+    assert listener.rejection_reason(authorization_header(good), authorization_header(good)) == "TOKEN_MALFORMED"
 
 
 def test_expired_token_is_validated_again(listener: Listener) -> None:
     token = listener.token()
-    first, second = (listener.people.authenticate(Call(shown(token))) for _ in range(2))
+    first, second = (listener.people.authenticate(Call(authorization_header(token))) for _ in range(2))
     assert first.groups is second.groups
     listener.now += timedelta(minutes=10, seconds=6)
-    assert listener.refusal(shown(token)) == "TOKEN_EXPIRED"
+    assert listener.rejection_reason(authorization_header(token)) == "TOKEN_EXPIRED"
 
 
 def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
-    with identity_scope(listener.people.authenticate(Call(shown(listener.token("n1"))))):
+    with identity_scope(listener.people.authenticate(Call(authorization_header(listener.token("n1"))))):
         for ask in (get_current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
-            with pytest.raises(ClientRejected) as refused:
+            with pytest.raises(ClientRejected) as exc_info:
                 ask()
-            assert refused.value.reason == "CERTIFICATE_MISSING"
+            assert exc_info.value.reason == "CERTIFICATE_MISSING"
 
 
 async def test_running_rpc_is_aborted_when_its_token_expires(listener: Listener) -> None:
-    bearer = listener.people.authenticate(Call(shown(listener.token())))
+    bearer = listener.people.authenticate(Call(authorization_header(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
-    with pytest.raises(ClientRejected) as refused:
+    with pytest.raises(ClientRejected) as exc_info:
         async with listener.people.track(bearer):
             await asyncio.Event().wait()
-    assert refused.value.reason == "TOKEN_EXPIRED"
+    assert exc_info.value.reason == "TOKEN_EXPIRED"
 
 
 async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
@@ -122,20 +122,20 @@ async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
 ) -> None:
     monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO)
-    old = listener.people.authenticate(Call(shown(listener.token())))
+    old = listener.people.authenticate(Call(authorization_header(listener.token())))
     listener.provider.add("k2", Provider().keys["k1"][0], "ES256")
     listener.provider.write(listener.keys)
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):
         while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
-    new = listener.people.authenticate(Call(shown(listener.token(key_id="k2"))))
-    with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
+    new = listener.people.authenticate(Call(authorization_header(listener.token(key_id="k2"))))
+    with pytest.raises(ClientRejected) as exc_info:  # noqa: PT012 what happens meanwhile ends it
         async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
             listener.provider.write(listener.keys)
             await asyncio.Event().wait()
-    assert refused.value.reason == "TOKEN_KEY_UNKNOWN"
+    assert exc_info.value.reason == "TOKEN_KEY_UNKNOWN"
     async with listener.people.track(new):
         await Clock.running().advance(seconds=1)
     following.cancel()
@@ -155,4 +155,4 @@ async def test_invalid_file_is_ignored_and_reported_once(
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
     assert caplog.text.count("failed to reload the OIDC signing keys") == 1
-    assert listener.people.authenticate(Call(shown(listener.token())))
+    assert listener.people.authenticate(Call(authorization_header(listener.token())))

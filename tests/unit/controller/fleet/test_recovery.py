@@ -10,7 +10,7 @@ from federation.events.aspects import CATCH_UP_TARGET
 from federation.events.identifiers import Dot, Key, Origin
 from souverix.internal.v1.records_pb2 import CatchUpTarget
 from souverix.v1.secret_pb2 import SecretKey
-from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import MemoryController, child_controller, root_controller
 
 
 def reconcile(at: MemoryController) -> None:
@@ -22,7 +22,7 @@ def reconcile(at: MemoryController) -> None:
 
 
 def report_restore(child: MemoryController, parent: MemoryController) -> None:
-    child.go_on_after(child.identity.incarnation)
+    child.continue_after_incarnation(child.identity.incarnation)
     reconcile(child)
     parent.receive_from(child)
 
@@ -40,12 +40,12 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    return controller_below(root, "region-control", "region")
+    return child_controller(root, "region-control", "region")
 
 
 @pytest.fixture
 def sibling(root: MemoryController) -> MemoryController:
-    child = controller_below(root, "sibling-control", "sibling")
+    child = child_controller(root, "sibling-control", "sibling")
     report_restore(child, root)
     return child
 

@@ -1,4 +1,4 @@
-"""Demands attestation, and answers challenges as an agent does."""
+"""Requests attestations, and answers challenges as an agent would."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1.records_pb2 import Existence
 from souverix.trust.agent_proofs import Attester, extend_register, statement_message
 from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
@@ -28,7 +28,7 @@ SOUND, CHANGED = b"\x01" * 32, b"\x02" * 32
 ATTESTER = Ed25519Signer.generate()
 
 
-async def expect(
+async def set_attestation_policy(
     controller: Controller,
     *pinned: str,
     on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
@@ -42,46 +42,46 @@ async def expect(
     )
 
 
-async def challenge_to(agent: ScriptedAgent) -> bytes:
-    frame = await agent.hear("attestation_challenge")
+async def receive_challenge(agent: ScriptedAgent) -> bytes:
+    frame = await agent.receive("attestation_challenge")
     assert frame.fence.controller == CONTROLLER
     return bytes(frame.attestation_challenge.nonce)
 
 
-def statement(
+def signed_statement(
     nonce: bytes, node: str, source: str, agent_instance_id: str, digest: bytes = SOUND, key: Ed25519Signer = ATTESTER
 ) -> nodelink_pb2.AttestationStatement:
-    said = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
-    said.time.FromDatetime(utc_now())
-    register = said.registers.add(name="program", value=extend_register([digest]))
+    statement = nodelink_pb2.AttestationStatement(nonce=nonce, scheme="ed25519", public_key=key.public_key)
+    statement.time.FromDatetime(utc_now())
+    register = statement.registers.add(name="program", value=extend_register([digest]))
     register.events.add(name="main.py", digest=digest)
-    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, agent_instance_id)))
-    return said
+    statement.signature = key.sign(statement_message(statement, Attester(CONTROLLER, node, source, agent_instance_id)))
+    return statement
 
 
-def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
-    return statement(nonce, agent.node, agent.source, agent.agent_instance_id, **fields)
+def agent_statement(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
+    return signed_statement(nonce, agent.node, agent.source, agent.agent_instance_id, **fields)
 
 
-def recorded(controller: Controller, node: str = "n1") -> Any:
+def get_attestation(controller: Controller, node: str = "n1") -> Any:
     return controller.body(ROOT, f"nodes/{node}", ATTESTATION)
 
 
-def state_of(controller: Controller, node: str = "n1") -> int:
-    entry = recorded(controller, node)
+def attestation_state(controller: Controller, node: str = "n1") -> int:
+    entry = get_attestation(controller, node)
     return int(entry.state) if entry is not None else 0
 
 
-async def attested(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
-    """A node that has attested once, and was found as it said."""
+async def connect_attested_agent(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
+    """Connects an agent and completes one successful attestation."""
     agent = ScriptedAgent(controller)
-    await agent.greet()
-    await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=digest))
-    await until(lambda: state_of(controller))
+    await agent.handshake()
+    await agent.send(attestation=agent_statement(agent, await receive_challenge(agent), digest=digest))
+    await until(lambda: attestation_state(controller))
     return agent
 
 
-async def demand(controller: Controller, node: str = "n1") -> None:
+async def request_attestation(controller: Controller, node: str = "n1") -> None:
     await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))
 
 

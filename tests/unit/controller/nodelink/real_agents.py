@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 from federation.events.codec import ASPECTS
-from tests.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.node.made_up import NODE
+from tests.unit.node.agent_fixtures import NODE
 from tools.lab.waiting import until
 
 
@@ -16,7 +16,7 @@ def record(controller: Controller, aspect: str) -> Any:
     return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
-async def give_way(first: Controller, second: Controller) -> None:
+async def transfer_leadership(first: Controller, second: Controller) -> None:
     """Makes `second` the leader in place of `first`."""
     first.host.node_links.stop()
     first.replica.is_lease_valid = lambda: False  # type: ignore[method-assign]

@@ -14,18 +14,22 @@ from federation.events.aspects import GENESIS
 from federation.state.state import FederationState
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
-from tests.federation_fixture import ROOT, MemoryController, genesis_of
+from tests.support.fakes.memory_controller import ROOT, MemoryController, sign_test_genesis
 
 HELLO = nodelink_pb2.AgentHello(node="n1")
 
 
 def test_nodes_enroll_after_a_start_from_the_store() -> None:
-    """Such a start fills the state after the services were made, from a state of its own."""
+    """Such a start loads the state from a separate copy, after the services have been created."""
     root = Ed25519Signer.generate()
     known = MemoryController("global-control", ROOT, root)
     known.submit(
         lambda p: p.write(
-            ROOT, f"domains/{ROOT}", GENESIS, genesis_of(root, "global-control", known.signer), principal="user:root"
+            ROOT,
+            f"domains/{ROOT}",
+            GENESIS,
+            sign_test_genesis(root, "global-control", known.signer),
+            principal="user:root",
         )
     )
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)

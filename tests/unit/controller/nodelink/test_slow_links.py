@@ -30,14 +30,14 @@ from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import command_pb2, connectivity_pb2
-from tests.components import app_state
-from tests.federation_fixture import ROOT
-from tests.slow_memory_link import SlowMemoryLink
+from tests.support.builders.components import app_state
+from tests.support.fakes.memory_controller import ROOT
+from tests.support.fakes.slow_memory_link import SlowMemoryLink
 from tests.unit.controller import agent_controllers
-from tests.unit.controller.agent_controllers import Directory, link_state
+from tests.unit.controller.agent_controllers import ControllerDirectory, link_state
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.nodelink.command_steps import SUCCEEDED, deliveries, issue, lasting
-from tests.unit.node.made_up import settings, state_report
+from tests.unit.controller.nodelink.command_steps import SUCCEEDED, duration, issue_command, list_deliveries
+from tests.unit.node.agent_fixtures import agent_settings, state_report
 
 THIN, FAR, FAST = (4_000, 0.6), (32_000, 5.0), (10_000_000, 0.001)
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -60,10 +60,10 @@ class LargeHost(SyntheticHost):
 
 
 @dataclass
-class Site:
-    """A controller, a slow line, and what agents dial."""
+class SlowLinkHarness:
+    """A controller, a slow link, and the address that agents dial."""
 
-    served: Controller
+    controller: Controller
     path: Path
     stack: contextlib.AsyncExitStack
     line: SlowMemoryLink
@@ -85,7 +85,7 @@ class Site:
         backlog = Backlog(state.database, AgentIdentity(state.database, node))
         for report in reports:
             backlog.append(report, {})
-        chosen = replace(settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0)
+        chosen = replace(agent_settings(self.address), node=node, report_interval_s=3600.0, max_report_age_s=0.0)
         config = self.path / node / "config"
         agent = Agent(chosen, state.database, config, host(node, 1), Clock(), lambda: 0.5)
         self.run(agent.run)
@@ -108,14 +108,14 @@ class Site:
     def note_modes(self, applied: Any) -> None:
         for key in applied.select_keys(LINK_STATE):
             node = key.subject.removeprefix("nodes/")
-            self.modes.setdefault(node, []).append(link_state(self.served, node).mode)
+            self.modes.setdefault(node, []).append(link_state(self.controller, node).mode)
 
     async def until(self, is_done: Callable[[], Any], cut_every_s: int = 10_000) -> None:
         for second in range(1, 1_500):
             result = is_done()
             if await result if asyncio.iscoroutine(result) else result:
                 return
-            await self.served.clock.advance(seconds=1)
+            await self.controller.clock.advance(seconds=1)
             if second % cut_every_s == 0:
                 self.line.reset()
         raise AssertionError(f"not done after {self.line.calls} calls: {self.modes}")
@@ -124,18 +124,18 @@ class Site:
         document = Struct()
         document.update({"text": noise(size_bytes, size_bytes)})
         action = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
-        command = await issue(self.served, node, action=action, ttl=lasting(3_600))
+        command = await issue_command(self.controller, node, action=action, ttl=duration(3_600))
 
         async def has_succeeded() -> bool:
-            return [each.state for each in await deliveries(self.served, command.name)] == [SUCCEEDED]
+            return [delivery.state for delivery in await list_deliveries(self.controller, command.name)] == [SUCCEEDED]
 
         await self.until(has_succeeded, cut_every_s)
 
     def reported_text(self, node: str) -> Any:
-        return dict(app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
+        return dict(app_state(self.controller.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration).get("text")
 
     def inventory(self, node: str) -> Any:
-        return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
+        return self.controller.body(ROOT, f"nodes/{node}", INVENTORY)
 
 
 @pytest.fixture(autouse=True)
@@ -144,19 +144,19 @@ def _default_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.asynccontextmanager
-async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[Site]:
-    directory = Directory(
+async def site_with(path: Path, place: str, speed: tuple[float, float]) -> AsyncIterator[SlowLinkHarness]:
+    directory = ControllerDirectory(
         path / "controller", enrollment="open", heartbeat_interval_s=AgentsSection().heartbeat_interval_s
     )
-    async with directory.served() as served, contextlib.AsyncExitStack() as stack:
-        line = SlowMemoryLink(served.address, *speed)
-        site = Site(served, path, stack, line, line.address)
+    async with directory.serve() as controller, contextlib.AsyncExitStack() as stack:
+        line = SlowMemoryLink(controller.address, *speed)
+        site = SlowLinkHarness(controller, path, stack, line, line.address)
         if place == "above the relay":
             site.address = await site.start_relay(line.address)
         elif place == "below the relay":
-            site.line = SlowMemoryLink(await site.start_relay(served.address), *speed)
+            site.line = SlowMemoryLink(await site.start_relay(controller.address), *speed)
             site.address = site.line.address
-        stack.enter_context(served.replica.changes.listen(site.note_modes))
+        stack.enter_context(controller.replica.changes.listen(site.note_modes))
         yield site
 
 
@@ -172,12 +172,12 @@ async def test_large_frames_resume_across_repeated_disconnects(
         site.start_agent("n1", LargeHost, reports)
         await site.until(lambda: site.inventory("n1"), cut_every_s)
         inventory = site.inventory("n1")
-        blobs = site.served.host.node_links.link_manager.blobs
+        blobs = site.controller.host.node_links.link_manager.blobs
         assert await blobs.missing(get_inventory_chunk_digests(inventory)) == []
         assert AUTONOMOUS not in site.modes["n1"]
         await site.configure("n1", 60_000, cut_every_s)
         await site.until(lambda: site.reported_text("n1") == noise(60_000, 60_000), cut_every_s)
-        new_bytes = sum(each.ByteSize() for each in reports) + 2 * 60_000
+        new_bytes = sum(report.ByteSize() for report in reports) + 2 * 60_000
         for digest in get_inventory_chunk_digests(inventory):
             new_bytes += len(zlib.compress(await blobs.get(digest) or b""))
         assert site.line.calls > 1
@@ -195,17 +195,17 @@ async def test_links_survive_a_bandwidth_drop(tmp_path: Path, place: str) -> Non
             site.start_agent(node, LargeHost)
         await site.until(lambda: all(map(site.inventory, nodes)))
         await site.configure("n1", 60_000)
-        links = list(site.served.host.node_links.links)
+        links = list(site.controller.host.node_links.links)
         site.line.bytes_per_s, site.line.round_trip_s = THIN
         await asyncio.gather(*(site.configure("n1", 61_000 + n * 2) for n in range(3)))
-        await site.served.clock.advance(seconds=120)
+        await site.controller.clock.advance(seconds=120)
         assert [link.end_reason for link in links] == [None] * len(nodes)
 
 
 @pytest.mark.parametrize("place", PLACES)
 async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, place: str) -> None:
     async with site_with(tmp_path, place, THIN) as site:
-        await site.served.clock.advance(seconds=10)  # The relay connects.
+        await site.controller.clock.advance(seconds=10)  # The relay connects.
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.line.sent_bytes > 15_000)
         await site.configure("n1", 100)
@@ -217,9 +217,9 @@ async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(tmp_p
     async with site_with(tmp_path, "above the relay", THIN) as site:
         site.start_agent("n2")
         await site.until(lambda: site.inventory("n2"))
-        link = site.served.host.node_links.links.get("n2")
+        link = site.controller.host.node_links.links.get("n2")
         site.start_agent("n1", LargeHost)
-        await site.served.clock.advance(seconds=20)
+        await site.controller.clock.advance(seconds=20)
         await site.configure("n2", 100)
         assert site.inventory("n1") is None
         await site.until(lambda: site.inventory("n1"))
@@ -232,11 +232,11 @@ async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(tmp_p
     async with site_with(tmp_path, place, FAST) as site:
         site.start_agent("n1", LargeHost)
         await site.until(lambda: site.inventory("n1"))
-        [link] = links = site.served.host.node_links.links
+        [link] = links = site.controller.host.node_links.links
         calls, site.line.round_trip_s = site.line.calls, 10_000.0
-        await site.served.clock.advance(seconds=links.timing.leader_silence_s + 1)
+        await site.controller.clock.advance(seconds=links.timing.leader_silence_s + 1)
         assert site.line.calls > calls
-        await site.served.clock.advance(seconds=2 * links.timing.interval_s)
+        await site.controller.clock.advance(seconds=2 * links.timing.interval_s)
         assert not link.is_open
 
 
@@ -253,6 +253,6 @@ async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
         await site.until(lambda: len(store.get_stored_batches()) == len(nodes))
         site.line.heal()
         await site.until(lambda: len(store.get_stored_batches()) < len(nodes))
-        await site.served.clock.advance(seconds=1.9 * site.line.round_trip_s)
-        assert len(site.served.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_UPLOADS
+        await site.controller.clock.advance(seconds=1.9 * site.line.round_trip_s)
+        assert len(site.controller.host.node_links.links) >= len(nodes) - MAX_CONCURRENT_UPLOADS
         await site.until(lambda: not store.get_stored_batches())

@@ -23,9 +23,9 @@ from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
-from tests.certificates import CertificateTree
-from tests.federation_fixture import root_controller
-from tests.unit.controller.single_controllers import root_served
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.memory_controller import root_controller
+from tests.unit.controller.single_controllers import serve_root
 
 DOMAIN = "edge-zone-a1"
 
@@ -62,13 +62,13 @@ async def test_inventory_includes_own_ca_and_connected_client_certificates(certi
         for files in (newer, older, person):
             client = authenticator.authenticate_pem(to_pem([files.read().leaf]))
             await calls.enter_async_context(authenticator.track(client))
-        found = {each.subject: each for each in held.current()}
+        found = {item.subject: item for item in held.current()}
     assert set(found) == {
         f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
         "roots/global", "nodes/n1",
     }  # fmt: skip
     assert found["nodes/n1"].not_after - utc_now() > timedelta(hours=8)
-    assert "nodes/n1" not in {each.subject for each in held.current()}
+    assert "nodes/n1" not in {item.subject for item in held.current()}
 
 
 def test_unwritable_directory_is_reported_before_renewal_is_due(
@@ -86,7 +86,7 @@ async def test_expiring_certificate_raises_an_attention_item(certificate_tree: C
         DOMAIN, Principal.CONTROLLER, f"{DOMAIN}-control", at=issued, lifetime=timedelta(minutes=4, seconds=40)
     )
     held, _ = held_by(files)
-    async with root_served(tmp_path / "root") as root:
+    async with serve_root(tmp_path / "root") as root:
         signals = Signals()
         signals.provide(CertificateSignal, held.current)
         feed = AttentionFeed(root.replica, list, signals)

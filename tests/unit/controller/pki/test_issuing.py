@@ -19,15 +19,15 @@ from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import CA_FILE, CA_KEY_FILE, ReloadedCredentials, write_ca, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
-from tests.certificates import CertificateTree, authority_below
-from tests.federation_fixture import controller_below, root_controller
+from tests.support.builders.certificates import CertificateTree, create_child_ca
+from tests.support.fakes.memory_controller import child_controller, root_controller
 
 REGION = "region-a"
 PASSPHRASE = b"a long passphrase"
 
 
 class Region:
-    """The issuer of region-a's controller, with a clock that stands until it is moved."""
+    """The issuer of region-a's controller, with a manual clock."""
 
     def __init__(self, tree: CertificateTree, directory: Path) -> None:
         self.tree = tree
@@ -40,14 +40,14 @@ class Region:
         section = CaSection(str(self.directory), str(passphrase_file), machine_lifetime_h=12)
         self.store = KeyStore(directory)
         self.root = root_controller()
-        controller = controller_below(self.root, "region-a-control", REGION)
+        controller = child_controller(self.root, "region-a-control", REGION)
         self.state = controller.state
         authenticator = CertificateAuthenticator(self.held, self.state, lambda: self.now)
         self.issuer = Issuer(section, REGION, authenticator, self.store, lambda: self.now)
         self._controller = controller
 
     def state_authorities(self, *authorities: IssuingCa) -> None:
-        """The statement of the controller above."""
+        """Writes the parent controller's CA record."""
         record = records_pb2.CertificateAuthority(
             domain=REGION, certificates=[to_der(a.certificate) for a in authorities]
         )
@@ -101,7 +101,7 @@ def test_ca_of_another_domain_is_rejected(region: Region) -> None:
 def test_new_ca_issues_for_machines_only_after_the_controller_certificate_switches(region: Region) -> None:
     old = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
     assert not region.issuer.has_ca_changed_since(old)
-    region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
+    region.keep(create_child_ca(region.tree.authorities["global"], REGION, region.now))
     assert region.issuer.has_ca_changed_since(old)
     assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     with pytest.raises(CaUnavailable, match="is not trusted according to the event log"):
@@ -118,13 +118,13 @@ def test_successor_ca_is_used_once_published(region: Region) -> None:
     region.issuer.check_published()
     region.state_authorities(old)
     region.issuer.check_published()
-    new = authority_below(region.tree.authorities["global"], REGION, region.now)
+    new = create_child_ca(region.tree.authorities["global"], REGION, region.now)
     region.keep(new)
     with pytest.raises(CaUnavailable, match="keeps its current certificate"):
         region.issuer.check_published()
     region.state_authorities(new, old)
     region.issuer.check_published()
-    # Its own certificate is of the old one still, and machines have theirs of the new one.
+    # The controller's certificate is still from the old CA, while machines get theirs from the new CA.
     assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
 

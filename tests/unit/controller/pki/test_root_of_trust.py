@@ -14,7 +14,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.rules.root_key_rotation import sign_rotation
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 from tools.lab.waiting import until
 
 
@@ -57,14 +57,14 @@ def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None
 
 
 async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
-        top = await federation.start_root()
-        zone = await federation.start_below(top, "zone-control", "zone")
+    async with run_unlinked_federation(tmp_path) as federation:
+        root = await federation.start_root()
+        zone = await federation.start_below(root, "zone-control", "zone")
         new = Ed25519Signer.generate()
-        chain = await federation.rotate_root(top, new)
-        await zone.receive_from(top)
+        chain = await federation.rotate_root(root, new)
+        await zone.receive_from(root)
         path = chain_file(tmp_path, chain)
-        for controller in (zone, top):
+        for controller in (zone, root):
             await controller.stop()
             give(controller, new, "")
             with pytest.raises(ConfigError, match=r"trust\.root_chain"):
@@ -78,25 +78,25 @@ async def test_controllers_start_with_the_new_root_only_if_given_its_chain(tmp_p
 
 
 async def test_chain_that_forks_from_the_log_is_a_configuration_error(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
-        top = await federation.start_root()
-        await federation.rotate_root(top, Ed25519Signer.generate())
-        named = top.state.keys.roots.genesis_hash
+    async with run_unlinked_federation(tmp_path) as federation:
+        root = await federation.start_root()
+        await federation.rotate_root(root, Ed25519Signer.generate())
+        named = root.state.keys.roots.genesis_hash
         fork = sign_rotation([], named, federation.root, Ed25519Signer.generate())
-        await top.stop()
-        give(top, federation.root, chain_file(tmp_path, [fork]))
+        await root.stop()
+        give(root, federation.root, chain_file(tmp_path, [fork]))
         with pytest.raises(ConfigError, match="conflicts with the root keys in the event log"):
-            await top.start()
+            await root.start()
 
 
 async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(tmp_path: Path) -> None:
-    async with federation_in(tmp_path) as federation:
-        top = await federation.start_root()
+    async with run_unlinked_federation(tmp_path) as federation:
+        root = await federation.start_root()
         new = Ed25519Signer.generate()
-        path = chain_file(tmp_path, await federation.rotate_root(top, new))
-        zone = federation.add("zone-control", "zone", top.name)
+        path = chain_file(tmp_path, await federation.rotate_root(root, new))
+        zone = federation.add("zone-control", "zone", root.name)
         give(zone, new, path)
         await zone.start()
-        await top.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
-        await zone.receive_from(top)
+        await root.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
+        await zone.receive_from(root)
         await until(lambda: zone.state.authority.get_path("zone") == ("global", "zone"))

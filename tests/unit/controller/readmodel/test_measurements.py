@@ -17,10 +17,10 @@ from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACE
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.examples import examples
-from tests.federation_fixture import ROOT
-from tests.unit.controller.readmodel.column_checks import Follower, check_totals, contents
-from tests.unit.controller.readmodel.fleets import tree
+from tests.support.examples import examples
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.readmodel.column_checks import Follower, check_totals, column_contents
+from tests.unit.controller.readmodel.fleets import controller_with_domains
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 
@@ -38,7 +38,7 @@ def test_rows_always_match_a_full_node_read(seed: int, pauses: int) -> None:
         analyzer = DriftAnalyzer(fleet.state, fleet.controller.now_ms)
         nodes = filter(None, (find_node(fleet.state, subject) for subject in fleet.homes))
         whole = {node.node_id: summarize_node(fleet.state, analyzer, node) for node in nodes}
-        assert contents(follower.live.columns) == whole
+        assert column_contents(follower.live.columns) == whole
     check_totals(follower.live.columns)
 
 
@@ -66,7 +66,7 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
 def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     aspect: Aspect, body: Any, change: NodeChange, reads: int
 ) -> None:
-    root = tree()
+    root = controller_with_domains()
     follower = Follower(root)
 
     def write(aspect: Aspect, body: Any) -> None:
@@ -77,11 +77,11 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     write(EXISTENCE, records_pb2.Existence(exists=True))
     write(PLACEMENT, records_pb2.Placement(domain=ROOT, epoch=1))
     write(ACTUAL_STATE, report())
-    told: list[NodeChange] = []
+    changes: list[NodeChange] = []
     with (
         patch.object(SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish) as read,
-        follower.live.listen(lambda _, change: told.append(change)),
+        follower.live.listen(lambda _, change: changes.append(change)),
     ):
         write(aspect, body)
-    assert (told, read.call_count) == ([change], reads)
+    assert (changes, read.call_count) == ([change], reads)
     assert abs(follower.live.columns.column("clock_ahead_s")[0]) < MAX_AHEAD_S

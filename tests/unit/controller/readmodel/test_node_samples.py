@@ -23,11 +23,11 @@ from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
-from tests.components import app
-from tests.examples import examples
-from tests.federation_fixture import ROOT, MemoryController
+from tests.support.builders.components import app
+from tests.support.examples import examples
+from tests.support.fakes.memory_controller import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import Follower
-from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, tree
+from tests.unit.controller.readmodel.fleets import DOMAINS, VERSIONS, RandomFleet, controller_with_domains
 from tools.lab.policies import write_policy
 
 
@@ -38,7 +38,7 @@ class AssignedFleet(RandomFleet):
         record = NODE_ASSIGNMENT.message()
         for history in histories_on_path(self.state, "edge-a1"):
             if history.revisions:
-                old, new = self.chance.choices(history.revisions, k=2)
+                old, new = self.rng.choices(history.revisions, k=2)
                 record.pins[history.name] = new.id
                 record.steps.add(source=history.name, revision=new.id, previous_revision=old.id)
         return NODE_ASSIGNMENT, record
@@ -82,9 +82,9 @@ def test_samples_match_reading_every_node_even_if_the_index_is_behind(seed: int)
         for _ in range(5):
             fleet.step()
         follower.follow()
-        if fleet.chance.random() < 0.6:
+        if fleet.rng.random() < 0.6:
             follower.settle()
-        if fleet.chance.random() < 0.3:
+        if fleet.rng.random() < 0.3:
             follower.live.columns.mark_stale(follower.live.columns.column("present"))
         check_samples(follower, "edge-a1")
 
@@ -101,7 +101,7 @@ def test_sample_is_bounded_while_nodes_await_a_full_read(monkeypatch: pytest.Mon
         return len([*sample_policy_nodes(policy, {domain}, follower.state, follower.live)])
 
     monkeypatch.setattr(node_samples, "MAX_UNINDEXED_NODES", 10)
-    controller = tree()
+    controller = controller_with_domains()
     put_policy(controller)
     follower = Follower(controller)
     for _ in ("initial load", "backlog"):

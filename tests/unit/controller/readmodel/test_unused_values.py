@@ -21,7 +21,7 @@ from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot
 from controller.readmodel.subset import build_subset
 from souverix.v1 import rollout_pb2
-from tests.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 
 NODE_COUNT = 8
 ROWS = np.arange(NODE_COUNT)
@@ -132,4 +132,4 @@ async def test_rollout_does_not_reuse_the_class_of_a_reassigned_code(
     nodes.classify(snapshot, ROWS)
     names = put_nodes(columns, 20)
     await drop_unused_values(columns)
-    assert [each.revision for each in nodes.classify(snapshot, ROWS).classes] == names
+    assert [group.revision for group in nodes.classify(snapshot, ROWS).classes] == names

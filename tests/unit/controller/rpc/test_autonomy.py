@@ -23,10 +23,10 @@ from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.internal.v1 import bundle_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
-from tests.components import app, running_app
-from tests.unit.controller.features.rollouts.two_people import version_of
+from tests.support.builders.components import app, running_app
+from tests.unit.controller.features.rollouts.rbac_steps import assigned_version
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import federation_in
+from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 OPERATE, POLICIES, VERSIONS = "can_operate_isolated", "can_modify_policies", "can_deploy_versions"
 ZONE, PARENT = "zone", "global-control"
@@ -38,7 +38,7 @@ APPLY_DOCUMENT = {"components": {"app": {"document": {"level": "debug"}}}}
 Call = tuple[str, str, dict[str, Any]]
 
 
-def desired(**fields: Any) -> dict[str, Any]:
+def desired_state_fields(**fields: Any) -> dict[str, Any]:
     return {"node": {"name": "nodes/n1", "desired_state": fields}}
 
 
@@ -63,12 +63,12 @@ def transition(name: str, **details: str) -> Call:
     return "node", "TransitionNode", fields | details
 
 
-def binding(binding_id: str) -> Call:
+def create_binding_call(binding_id: str) -> Call:
     spec = {"role": "ROLE_VIEWER", "members": ["user:bob"]}
     return ("access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec})
 
 
-#: What the zone has before it is cut off.
+#: The calls that populate the zone before the partition.
 BEFORE: list[Call] = [
     ("domain", "CreateDomain", {"domain_id": "lab", "spec": {"parent": ZONE}}),
     ("policy", "CreatePolicy", {"domain": "lab", "policy_id": "lab", "spec": {"components": app("9")}}),
@@ -80,14 +80,14 @@ BEFORE: list[Call] = [
     policy("canary", components=app("3.0"), priority=3, tags=["canary"]),
     policy("r", components=app("1.5"), tags=["none"], strategy={}),
     ("policy", "UpdatePolicy", {"policy": {"name": ROLLOUT, "spec": V2}}),
-    binding("bob"),
+    create_binding_call("bob"),
 ]
 
 #: Calls, each with the flag that it needs.
 NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, policy("p", **V2)),
     (VERSIONS, ("policy", "DeletePolicy", {"name": f"domains/{ZONE}/policies/base"})),
-    (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+    (VERSIONS, ("node", "UpdateNode", desired_state_fields(**V2))),
     (VERSIONS, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["canary"]}}})),
     (VERSIONS, ("node", "MoveNode", {"name": "nodes/n1", "domain": "lab"})),
     (VERSIONS, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2", "desired_state": V2})),
@@ -95,10 +95,10 @@ NEEDS: list[tuple[str, Call]] = [
     (VERSIONS, order("RETRY")),
     (VERSIONS, order("RESUME")),
     (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
-    (POLICIES, ("node", "UpdateNode", desired(components=app(configuration={"level": "debug"})))),
+    (POLICIES, ("node", "UpdateNode", desired_state_fields(components=app(configuration={"level": "debug"})))),
     (POLICIES, command(apply_config=APPLY_DOCUMENT)),
     (POLICIES, job(apply_config=APPLY_DOCUMENT)),
-    (POLICIES, binding("more")),
+    (POLICIES, create_binding_call("more")),
     (OPERATE, ("node", "CreateNode", {"domain": ZONE, "node_id": "n2"})),
     (OPERATE, ("node", "DeleteNode", {"name": "nodes/n1"})),
     (OPERATE, transition("DEGRADE")),
@@ -117,43 +117,43 @@ ALWAYS_ALLOWED: list[Call] = [
 ]
 
 
-async def call(place: Controller, what: Call, *, dry_run: bool = True) -> Any:
+async def call(controller: Controller, what: Call, *, dry_run: bool = True) -> Any:
     module, method, fields = what
     request = getattr(import_module(f"souverix.v1.{module}_pb2"), f"{method}Request")(**fields)
     request.validate_only = dry_run
-    return await getattr(place.api, "".join(f"_{c}" if c.isupper() else c for c in method))(request, as_caller())
+    return await getattr(controller.api, "".join(f"_{c}" if c.isupper() else c for c in method))(request, as_caller())
 
 
 class Pair:
-    """The root's controller `top`, and the zone's controller `here`, which cannot reach it."""
+    """The root's controller `root`, and the zone's controller `zone`, which cannot reach it."""
 
-    def __init__(self, top: Controller, here: Controller) -> None:
-        self.top, self.here = top, here
+    def __init__(self, root: Controller, here: Controller) -> None:
+        self.root, self.zone = root, here
 
     async def declare(self, *flags: str, **fields: Any) -> None:
         record = authority_pb2.AuthorityRecord()
-        record.CopyFrom(self.top.state.authority.records[ZONE])
+        record.CopyFrom(self.root.state.authority.records[ZONE])
         record.autonomy.CopyFrom(authority_pb2.Autonomy(**dict.fromkeys(flags, True)))
         record.MergeFrom(authority_pb2.AuthorityRecord(**fields))
-        await self.top.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
-        await self.here.receive_from(self.top)
+        await self.root.write(Key(ZONE, f"domains/{ZONE}", aspects.AUTHORITY), record)
+        await self.zone.receive_from(self.root)
 
 
 @contextlib.asynccontextmanager
 async def pair_in(directory: Path) -> AsyncIterator[Pair]:
-    async with federation_in(directory) as federation:
+    async with run_unlinked_federation(directory) as federation:
         federation.features = FEATURES
-        top = await federation.start_root()
-        here = await federation.start_below(top, "zone-control", ZONE)
+        root = await federation.start_root()
+        here = await federation.start_below(root, "zone-control", ZONE)
         here.scripted.up.clear()
-        yield Pair(top, here)
+        yield Pair(root, here)
 
 
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     async with pair_in(tmp_path) as made:
-        for each in BEFORE:
-            await call(made.here, each, dry_run=False)
+        for setup_call in BEFORE:
+            await call(made.zone, setup_call, dry_run=False)
         yield made
 
 
@@ -162,53 +162,53 @@ async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unre
         await pair.declare(*({OPERATE, POLICIES, VERSIONS} - {flag}))
         for what in (what for needed, what in NEEDS if needed == flag):
             with pytest.raises(InsufficientAutonomy, match=flag):
-                await call(pair.here, what)
+                await call(pair.zone, what)
     await pair.declare()
-    pair.here.scripted.up.add(PARENT)
+    pair.zone.scripted.up.add(PARENT)
     for _, what in NEEDS:
-        await call(pair.here, what)
+        await call(pair.zone, what)
 
 
 async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
     for flag, what in (
-        (VERSIONS, ("node", "UpdateNode", desired(**V2))),
+        (VERSIONS, ("node", "UpdateNode", desired_state_fields(**V2))),
         (POLICIES, policy("p", components=app(configuration={"level": "debug"}))),
         (OPERATE, ("node", "UpdateNode", {"node": {"name": "nodes/n1", "spec": {"tags": ["x"]}}})),
     ):
         await pair.declare(flag)
-        await call(pair.here, what)
+        await call(pair.zone, what)
 
 
 async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    told = describe_site(pair.here.replica, visible_roots=[]).autonomy
-    assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
+    autonomy = describe_site(pair.zone.replica, visible_roots=[]).autonomy
+    assert (autonomy.can_modify_policies, autonomy.can_deploy_versions) == (True, False)
 
 
 async def test_batch_is_restricted_per_item(pair: Pair) -> None:
     await pair.declare(OPERATE)
     items = [{"domain": ZONE, "node_id": "a"}, {"domain": ZONE, "node_id": "b", "desired_state": V2}]
-    reply = await call(pair.here, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
-    assert [each.status.metadata.get("permission") for each in reply.results] == [None, VERSIONS]
+    reply = await call(pair.zone, ("node", "BatchCreateNodes", {"items": items}), dry_run=False)
+    assert [result.status.metadata.get("permission") for result in reply.results] == [None, VERSIONS]
 
 
 @pytest.mark.parametrize("master", ["zone-control", PARENT])
 async def test_protective_actions_need_no_flag(pair: Pair, master: str) -> None:
     await pair.declare(master_of_record=master)
     for what in ALWAYS_ALLOWED:
-        await call(pair.here, what, dry_run=False)
+        await call(pair.zone, what, dry_run=False)
     with pytest.raises((InsufficientAutonomy, AuthorityError), match=OPERATE):
-        await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
+        await call(pair.zone, transition("RELEASE_FROM_QUARANTINE"))
 
 
 async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zone(pair: Pair) -> None:
     await pair.declare()
     key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
-    await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
-    await pair.top.receive_from(pair.here)
-    assert key.require(pair.top.state).components["app"].target_version == "2.0"
-    assert is_autonomy_restricted(pair.here.replica)
-    assert not is_autonomy_restricted(pair.top.replica)
+    await pair.zone.write(key, node_pb2.DesiredState(components=app("2.0")))
+    await pair.root.receive_from(pair.zone)
+    assert key.require(pair.root.state).components["app"].target_version == "2.0"
+    assert is_autonomy_restricted(pair.zone.replica)
+    assert not is_autonomy_restricted(pair.root.replica)
 
 
 @pytest.mark.parametrize(("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)])
@@ -217,15 +217,15 @@ async def test_periodic_zone_is_restricted_only_when_its_sync_is_overdue(
 ) -> None:
     async with pair_in(tmp_path) as pair:
         await pair.declare(sync={"mode": f"SYNC_MODE_{mode}", "frequency": timedelta(seconds=60)})
-        await pair.here.clock.advance(seconds=on_time_s - 2)
-        assert not is_autonomy_restricted(pair.here.replica)
-        await pair.here.clock.advance(seconds=4)
-        assert is_autonomy_restricted(pair.here.replica)
+        await pair.zone.clock.advance(seconds=on_time_s - 2)
+        assert not is_autonomy_restricted(pair.zone.replica)
+        await pair.zone.clock.advance(seconds=4)
+        assert is_autonomy_restricted(pair.zone.replica)
 
 
 async def test_only_a_recent_bundle_makes_a_zone_count_as_on_time(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
-        here, began_ms = pair.here, wall_clock_ms()
+        here, began_ms = pair.zone, wall_clock_ms()
         await pair.declare(sync={"mode": "SYNC_MODE_MANUAL"})
         await here.clock.advance(seconds=30)
         assert not is_autonomy_restricted(here.replica)
@@ -240,7 +240,7 @@ async def test_only_a_recent_bundle_makes_a_zone_count_as_on_time(tmp_path: Path
 
 async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
-        top, here = pair.top, pair.here
+        top, here = pair.root, pair.zone
         await pair.declare()
         # A controller corrects the LIVE records that it finds when it starts to serve a domain.
         await here.clock.advance(seconds=3)
@@ -264,4 +264,4 @@ async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> No
             await here.clock.advance(seconds=3)
 
         assert is_autonomy_restricted(here.replica)
-        assert sorted(version_of(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]
+        assert sorted(assigned_version(here, node, ZONE) for node in ("n1", "n2")) == ["", "2.0"]

@@ -15,7 +15,7 @@ from controller.rpc.services import LocalCalls, Services
 from federation.errors import EtagMismatch
 from souverix.v1 import policy_pb2
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 
 METHOD = "/souverix.v1.PolicyService"
 CALLER = Caller("user:alice", "controller:region-control", 5.0, ())
@@ -23,7 +23,7 @@ CALLER = Caller("user:alice", "controller:region-control", 5.0, ())
 
 @pytest.fixture
 async def root(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path / "root") as controller:
+    async with serve_root(tmp_path / "root") as controller:
         yield controller
 
 
@@ -54,7 +54,7 @@ async def test_forwarded_write_runs_the_same_handler_as_the_original_user(root: 
         ("/souverix.v1.PolicyService/NoSuch", b"", grpc.StatusCode.UNIMPLEMENTED),
         ("CreatePolicy", b"", grpc.StatusCode.UNIMPLEMENTED),
         (f"{METHOD}/WatchPolicies", b"", grpc.StatusCode.UNIMPLEMENTED),
-        # What reads is not passed on.
+        # Reads are not forwarded.
         (f"{METHOD}/ListPolicies", b"", grpc.StatusCode.UNIMPLEMENTED),
         (f"{METHOD}/CreatePolicy", b"\xff\xff", grpc.StatusCode.INVALID_ARGUMENT),
     ],
@@ -62,9 +62,9 @@ async def test_forwarded_write_runs_the_same_handler_as_the_original_user(root: 
 async def test_unsupported_call_is_reported(
     calls: LocalCalls, method: str, request_bytes: bytes, code: grpc.StatusCode
 ) -> None:
-    with pytest.raises(ServiceError) as refused:
+    with pytest.raises(ServiceError) as exc_info:
         await calls.execute(method, request_bytes, CALLER)
-    assert refused.value.code is code
+    assert exc_info.value.code is code
 
 
 async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decided(
@@ -77,5 +77,5 @@ async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decide
     with pytest.raises(EtagMismatch):
         await calls.execute(f"{METHOD}/UpdatePolicy", request.SerializeToString(), CALLER)
     records = [item.write.body() for item in root.replica.state.audits]
-    [refusal] = [r for r in records if r.reason == "ETAG_MISMATCH"]
-    assert refusal.principal == "user:alice"
+    [rejection] = [r for r in records if r.reason == "ETAG_MISMATCH"]
+    assert rejection.principal == "user:alice"

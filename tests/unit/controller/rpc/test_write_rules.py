@@ -41,9 +41,9 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from tests.components import app
-from tests.federation_fixture import ROOT
-from tests.unit.controller.rpc.cut_off_zone import (
+from tests.support.builders.components import app
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.controller.rpc.partitioned_zone import (
     ADMIN,
     EXISTS,
     FLEET_ADMIN,
@@ -51,9 +51,9 @@ from tests.unit.controller.rpc.cut_off_zone import (
     OPERATOR,
     READER,
     ZONE,
-    CutOffZone,
-    binding,
-    cut_off_zone,
+    PartitionedZone,
+    role_binding_spec,
+    run_partitioned_zone,
 )
 
 NODE = "nodes/n1"
@@ -61,15 +61,15 @@ DOMAIN = f"domains/{ZONE}"
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
-    async with cut_off_zone(tmp_path) as zone:
+async def zone(tmp_path: Path) -> AsyncIterator[PartitionedZone]:
+    async with run_partitioned_zone(tmp_path) as zone:
         creation = node_pb2.CreateNodeRequest(node_id="n1")
-        await NodeWrites(zone.here.replica).create_node(creation, OPERATOR)
+        await NodeWrites(zone.zone.replica).create_node(creation, OPERATOR)
         yield zone
 
 
-async def restore(zone: CutOffZone, request: Any, caller: Caller) -> Any:
-    return await zone.here.api.restore_conflict_value(request, caller)
+async def restore(zone: PartitionedZone, request: Any, caller: Caller) -> Any:
+    return await zone.zone.api.restore_conflict_value(request, caller)
 
 
 def stage(entered: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
@@ -85,8 +85,8 @@ def test_every_record_type_that_can_conflict_has_a_rule() -> None:
 OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
     "role_binding": (
         "bindings/b",
-        binding(Role.DOMAIN_ADMIN, OPERATOR.principal),
-        binding(Role.VIEWER, OPERATOR.principal),
+        role_binding_spec(Role.DOMAIN_ADMIN, OPERATOR.principal),
+        role_binding_spec(Role.VIEWER, OPERATOR.principal),
     ),
     "policy": ("policies/p", policy_pb2.PolicySpec(version="1"), policy_pb2.PolicySpec()),
     "domain_spec": (DOMAIN, domain_pb2.DomainSpec(parent=ROOT, display_name="a"), domain_pb2.DomainSpec(parent=ROOT)),
@@ -126,7 +126,7 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
 
 
 @pytest.mark.parametrize("aspect", [ASPECTS[name] for name in OF_ADMINS])
-async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspect: Aspect) -> None:
+async def test_operator_cannot_restore_admin_only_records(zone: PartitionedZone, aspect: Aspect) -> None:
     subject, loser, winner = OF_ADMINS[aspect]
     key = Key(ZONE, subject, aspect)
     request = await zone.lose(key, loser, winner)
@@ -134,21 +134,21 @@ async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspe
         await restore(zone, request, OPERATOR)
     assert zone.value(key) == winner
     await restore(zone, request, ADMIN)
-    assert len(zone.here.state.siblings(key)) == 1
+    assert len(zone.zone.state.siblings(key)) == 1
 
 
-async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: CutOffZone) -> None:
+async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(zone: PartitionedZone) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
-    await zone.top.receive_from(zone.here)
-    zone.top.scripted.up.add(zone.here.name)
+    await zone.root.receive_from(zone.zone)
+    zone.root.scripted.up.add(zone.zone.name)
     with pytest.raises(Exception, match="requires the domain-admin role"):
-        await zone.top.api.restore_conflict_value(request, OPERATOR)
+        await zone.root.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: CutOffZone) -> None:
+async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone: PartitionedZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
-    await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
+    await zone.declare(key, role_binding_spec(Role.DOMAIN_ADMIN, OPERATOR.principal))
     request = await zone.lose(Key(*key[:2], EXISTENCE), EXISTS, GONE)
     with pytest.raises(AccessDenied, match="domain-admin"):
         await restore(zone, request, OPERATOR)
@@ -156,24 +156,24 @@ async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(zone:
     assert zone.value(Key(*key[:2], EXISTENCE)).exists
 
 
-async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: CutOffZone) -> None:
+async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: PartitionedZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
-    higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
-    request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
+    higher = role_binding_spec(Role.FLEET_ADMIN, ADMIN.principal)
+    request = await zone.lose(key, higher, role_binding_spec(Role.VIEWER, ADMIN.principal))
     with pytest.raises(InvalidWrite, match="can only be granted in the root domain"):
         await restore(zone, request, ADMIN)
 
 
-async def test_operator_cannot_undo_a_decommissioning(zone: CutOffZone) -> None:
+async def test_operator_cannot_undo_a_decommissioning(zone: PartitionedZone) -> None:
     key = Key(ZONE, NODE, LIFECYCLE)
     request = await zone.lose(key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY))
     with pytest.raises(AccessDenied, match="reverting a decommissioning"):
         await restore(zone, request, OPERATOR)
-    request.controller = zone.here.name
+    request.controller = zone.zone.name
     await restore(zone, request, OPERATOR)
 
 
-async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(zone: CutOffZone) -> None:
+async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(zone: PartitionedZone) -> None:
     request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
     with pytest.raises(AccessDenied, match="in domain global"):
         await restore(zone, request, ADMIN)
@@ -181,7 +181,7 @@ async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(
         await restore(zone, request, FLEET_ADMIN)
 
 
-async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
+async def test_a_restored_edge_must_lie_in_its_domain(zone: PartitionedZone) -> None:
     key = Key(ZONE, "relationships/e", RELATIONSHIP)
     outside = graph_pb2.RelationshipSpec(from_node="n1", to_domain=ROOT)
     request = await zone.lose(key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE))
@@ -198,41 +198,41 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     ids=["node", "policy"],
 )
 async def test_restored_version_must_pass_the_supply_gate(
-    zone: CutOffZone, subject: str, aspect: Aspect, loser: Any, winner: Any
+    zone: PartitionedZone, subject: str, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await zone.here.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
+    await zone.zone.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
     with pytest.raises(NotVerified):
         await restore(zone, request, ADMIN)
 
 
-async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: CutOffZone) -> None:
-    here, above = (records_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
+async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: PartitionedZone) -> None:
+    here, above = (records_pb2.Placement(domain=domain, epoch=1) for domain in (ZONE, ROOT))
     request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="the operator role"):
         await restore(zone, request, ADMIN)
 
 
 @pytest.mark.parametrize("target", [ROOT, "zone-b"])
-async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: CutOffZone, target: str) -> None:
+async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(zone: PartitionedZone, target: str) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(key, node_pb2.DesiredState(components=app("6")), node_pb2.DesiredState())
-    await zone.top.receive_from(zone.here)
-    await zone.top.write(Key(ZONE, NODE, PLACEMENT), records_pb2.Placement(domain=target, epoch=2))
-    await zone.here.receive_from(zone.top)
+    await zone.root.receive_from(zone.zone)
+    await zone.root.write(Key(ZONE, NODE, PLACEMENT), records_pb2.Placement(domain=target, epoch=2))
+    await zone.zone.receive_from(zone.root)
     with pytest.raises(AccessDenied, match="has moved out of"):
         await restore(zone, request, ADMIN)
 
 
-async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: CutOffZone) -> None:
-    record = copy.copy(zone.top.state.authority.records[ZONE])
+async def test_restoring_a_binding_offline_requires_policy_autonomy(zone: PartitionedZone) -> None:
+    record = copy.copy(zone.root.state.authority.records[ZONE])
     record.autonomy.can_modify_policies = False
     await zone.declare(Key(ZONE, f"domains/{ZONE}", AUTHORITY), record)
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
-    taken = domain_pb2.TransferAuthorityRequest(domain=ZONE, to_controller=zone.top.name, force=True, reason="drill")
-    await zone.top.api.transfer_authority(taken, FLEET_ADMIN)
-    await zone.here.receive_from(zone.top)
+    taken = domain_pb2.TransferAuthorityRequest(domain=ZONE, to_controller=zone.root.name, force=True, reason="drill")
+    await zone.root.api.transfer_authority(taken, FLEET_ADMIN)
+    await zone.zone.receive_from(zone.root)
     with pytest.raises(AuthorityError, match="can_modify_policies"):
         await restore(zone, request, ADMIN)

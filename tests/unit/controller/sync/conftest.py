@@ -5,20 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """A tree without controllers yet."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         yield tree
 
 
 @pytest.fixture
-async def pair(tree: Tree) -> Tree:
-    """ "global" and below it "zone", linked."""
+async def pair(tree: ControllerTree) -> ControllerTree:
+    """ "global" and its connected child "zone"."""
     tree.add("global")
     tree.add("zone", "global")
     await tree.start()
@@ -26,10 +26,10 @@ async def pair(tree: Tree) -> Tree:
 
 
 @pytest.fixture
-async def childless(tree: Tree) -> Tree:
-    """ "global" alone. Its child "zone" is not started, so that a test can play it."""
-    top = tree.add("global")
+async def childless(tree: ControllerTree) -> ControllerTree:
+    """Only "global" runs. Its child "zone" is not started, so that a test can script it."""
+    root = tree.add("global")
     tree.add("zone", "global")
-    await top.start()
-    await until(lambda: "zone" in top.replica.state.authority.records, "the child's domain")
+    await root.start()
+    await until(lambda: "zone" in root.replica.state.authority.records, "the child's domain")
     return tree

@@ -6,17 +6,17 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 from tools.lab.waiting import until
 
 BEHIND_MS = 10_000
 
 
-async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(tree: Tree) -> None:
+async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(tree: ControllerTree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")
-    # All have the clock of this machine, so the root claims that there is another one above it.
+    # All controllers share this machine's clock, so the root claims to have another clock upstream.
     await tree["global"].start()
     tree["global"].replica.steady_clock.parent_ms = lambda: wall_clock_ms() - BEHIND_MS
     await tree["region"].start()
@@ -26,7 +26,7 @@ async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(t
 
     await tree["zone"].create_policy("zone", "p1")
 
-    await until(lambda: tree["global"].knows("zone", "p1"), "the policy at the root")
+    await until(lambda: tree["global"].has_policy("zone", "p1"), "the policy at the root")
     written = tree["global"].replica.state.winner(Key("zone", "policies/p1", POLICY))
     assert written is not None
     lag_ms = wall_clock_ms() - hlc_to_ms(written.hlc)

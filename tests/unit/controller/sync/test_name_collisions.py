@@ -27,18 +27,18 @@ from federation.state.name_collisions import find_domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
-from tests.processes import free_port
+from tests.support.processes.starter import free_port
 from tests.unit.controller.harness import PRINCIPAL, Controller
-from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.linked_federation import ControllerTree, run_controller_tree
 from tools.lab.waiting import DEADLINE_S, until
 
 CLASH = attention_pb2.ATTENTION_KIND_NAME_COLLISION
 
 
 @pytest.fixture
-async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
+async def siblings(tmp_path: Path) -> AsyncIterator[ControllerTree]:
     """Two regions below the root, not started yet."""
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         tree.add("a", "global")
         tree.add("b", "global")
@@ -60,18 +60,18 @@ async def create_node(place: Controller, domain: str, **fields: Any) -> None:
     await call(place, "CreateNode", domain=domain, node_id="gw-1", spec=spec, **fields)
 
 
-async def gateway(place: Controller) -> tuple[str, str]:
+async def gateway(controller: Controller) -> tuple[str, str]:
     """Returns the domain and the display name of the node that a controller means by the id."""
-    node = (await call(place, "GetNode", name="nodes/gw-1")).node
+    node = (await call(controller, "GetNode", name="nodes/gw-1")).node
     return node.domain, node.spec.display_name
 
 
-async def items(place: Controller, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
+async def items(controller: Controller, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
     """Waits until a controller shows this many items of a kind, and returns them."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
         request = attention_pb2.ListAttentionItemsRequest()
-        reply = await place.stub.ListAttentionItems(request, metadata=PRINCIPAL)
+        reply = await controller.stub.ListAttentionItems(request, metadata=PRINCIPAL)
         found = [item for item in reply.items if item.kind == kind]
         if len(found) == count:
             return found
@@ -79,14 +79,16 @@ async def items(place: Controller, count: int, kind: int = CLASH) -> list[attent
         await asyncio.sleep(0.05)
 
 
-async def in_sync(place: Controller, mark: str) -> None:
-    """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
-    reply = await place.create_policy(place.domain, mark, durable_at="global")
+async def in_sync(controller: Controller, mark: str) -> None:
+    """Waits until a controller's writes have reached its parent, and those in its own domain have reached the root."""
+    reply = await controller.create_policy(controller.domain, mark, durable_at="global")
     assert "global" in reply.receipt.durable_at
-    await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
+    await until(lambda: controller.links.parent and controller.links.parent.session.is_in_sync, "level")
 
 
-async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(siblings: Tree) -> None:
+async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(
+    siblings: ControllerTree,
+) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -102,12 +104,12 @@ async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resol
 
     assert b.links.parent is link
     assert await gateway(b) == ("staging", "of b")
-    assert not any(place.knows("staging", "of-b") for place in (root, a))
+    assert not any(place.has_policy("staging", "of-b") for place in (root, a))
     assert not root.replica.state.blocked
     with pytest.raises(grpc.aio.AioRpcError, match="gw-1 not found"):
         await gateway(root)
-    for place, domain in ((root, "b"), (b, "staging")):
-        [item] = await items(place, 1)
+    for controller, domain in ((root, "b"), (b, "staging")):
+        [item] = await items(controller, 1)
         assert (item.domain, item.resource) == (domain, "domains/staging")
         assert "create a domain with a new ID, move the nodes" in item.cause
     await items(a, 0)
@@ -123,7 +125,7 @@ async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resol
     assert exists(root.replica.state, "staging", "domains/staging")
 
 
-async def test_collision_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
+async def test_collision_from_before_a_restart_is_found_by_the_next_session(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -138,7 +140,7 @@ async def test_collision_from_before_a_restart_is_found_by_the_next_session(sibl
 
 
 async def carry(exporter: Controller, importer: Controller, directory: Path) -> int:
-    """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
+    """Transfers a controller's pending events to a neighbour in a bundle. Returns the import's outcome."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
     peer = get_bundle_peer(replica.config, replica.state, importer.name)
     order = ExportOptions(peer, now_ms, now_ms + 3_600_000, None, None, {})
@@ -151,7 +153,7 @@ async def carry(exporter: Controller, importer: Controller, directory: Path) -> 
         return (await taking.run(volume)).outcome
 
 
-async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path: Path) -> None:
+async def test_bundles_report_a_collision_to_both_sides(siblings: ControllerTree, tmp_path: Path) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -168,12 +170,14 @@ async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path
         outcome = await carry(exporter, importer, tmp_path / "stick")
         assert outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
         await items(importer, 1)
-    assert root.knows("b", "after")
+    assert root.has_policy("b", "after")
     assert root.replica.state.authority.records["staging"].parent == "a"
 
 
 @pytest.mark.parametrize("zone_of_b", ["edge", "other"])
-async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(siblings: Tree, zone_of_b: str) -> None:
+async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
+    siblings: ControllerTree, zone_of_b: str
+) -> None:
     """With the same domain, too, both write streams with the same names."""
     first = siblings.add("edge", "a")
     await siblings.start()
@@ -188,40 +192,40 @@ async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(sib
         reply = await second.create_policy(zone_of_b, "of-b", durable_at="b")
         await in_sync(b, "after")
         await in_sync(first, "later")
-        assert not root.knows(zone_of_b, "of-b")
+        assert not root.has_policy(zone_of_b, "of-b")
         assert list(reply.receipt.durable_at) == [zone_of_b, "b"]
         assert not any(s.domain == zone_of_b for s in b.replica.durability.vectors()["global"])
         assert root.replica.state.keys.list_granted_domains("edge-control") == {"edge"}
-        for place in (root, b, second):
-            [item] = await items(place, 1)
+        for controller in (root, b, second):
+            [item] = await items(controller, 1)
             assert item.resource == f"domains/{zone_of_b}"
     finally:
         await first.stop()
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected_text"),
     [
         ({"domain_id": "global"}, "domain ID global has already been used"),
         ({"controller": "global-control"}, "controller ID global-control is already used"),
     ],
 )
 async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
-    siblings: Tree, change: dict[str, Any], said: str
+    siblings: ControllerTree, change: dict[str, Any], expected_text: str
 ) -> None:
     root, b = siblings["global"], siblings["b"]
     await siblings.start()
     child = {"domain_id": "zone", "controller": "zone-control", "public_key": Ed25519Signer.generate().public_key}
-    with pytest.raises(grpc.aio.AioRpcError, match=said):
+    with pytest.raises(grpc.aio.AioRpcError, match=expected_text):
         await call(b, "RegisterChild", **child | change)
     await in_sync(b, "after")
-    for place in (root, b):
-        keys = place.replica.state.keys
+    for controller in (root, b):
+        keys = controller.replica.state.keys
         assert keys.list_granted_domains("global-control") == {"global"}
         assert not keys.list_granted_domains("zone-control")
 
 
-async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: Tree) -> None:
+async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: ControllerTree) -> None:
     await siblings.start()
     root = siblings["global"]
     await create_domain(root, "zone", "global")
@@ -230,12 +234,12 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     with pytest.raises(grpc.aio.AioRpcError, match="IDs cannot be reused"):
         await root.stub.RegisterChild(root.unregistered.pop(), metadata=PRINCIPAL)
     await zone.start()
-    said = "is not a known peer of global-control"
-    await until(lambda: said in zone.links.peers()[0].last_error, "the refusal")
+    expected_text = "is not a known peer of global-control"
+    await until(lambda: expected_text in zone.links.peers()[0].last_error, "the refusal")
     assert not root.replica.state.keys.list_granted_domains("zone-control")
 
 
-async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(siblings: Tree) -> None:
+async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")
@@ -249,8 +253,8 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     assert await gateway(a) == ("sub", "of a")
     events = (await call(root, "ListEvents", node="gw-1", kinds=["EVENT_KIND_RECORD"])).events
     assert {event.domain for event in events} == {"b"}
-    for place in (root, a):
-        [item] = await items(place, 1)
+    for controller in (root, a):
+        [item] = await items(controller, 1)
         assert (item.domain, item.resource) == ("sub", "nodes/gw-1")
     await items(b, 0)
     with pytest.raises(grpc.aio.AioRpcError, match="a different node with the same ID"):
@@ -263,7 +267,7 @@ async def test_duplicate_node_never_displaces_the_original_however_often_it_move
     assert await gateway(root) == ("b", "of b")
 
 
-async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(siblings: Tree) -> None:
+async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(siblings: ControllerTree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")

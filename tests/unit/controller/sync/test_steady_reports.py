@@ -13,16 +13,16 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
 from souverix.v1 import controller_pb2, node_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.linked_federation import Tree
+from tests.unit.controller.linked_federation import ControllerTree
 
 REPORT = Key("zone", "nodes/n1", ACTUAL_STATE)
 
 
 @pytest.fixture
-async def zone(tree: Tree) -> AsyncIterator[Controller]:
-    """It commits twenty reports a second."""
+async def zone(tree: ControllerTree) -> AsyncIterator[Controller]:
+    """A zone that commits twenty reports per second."""
     tree.add("global")
     zone = tree.add("zone", "global")
     await tree.start()

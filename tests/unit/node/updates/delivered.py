@@ -1,4 +1,4 @@
-"""Components for the updater `files`, whose version 1 came with the machine."""
+"""Components for the `files` updater, with version 1 preinstalled."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ ENVIRONMENT = {
 }
 
 
-def install_by_hand(place: Path) -> None:
-    (place / "releases/1").mkdir(parents=True)
-    (place / "releases/1/program").touch()
-    (place / "current").symlink_to("releases/1")
+def install_by_hand(directory: Path) -> None:
+    (directory / "releases/1").mkdir(parents=True)
+    (directory / "releases/1/program").touch()
+    (directory / "current").symlink_to("releases/1")
 
 
 def store_archive(directory: Path, *files: str) -> str:
-    """Stores an archive as the agent does with what it fetched. Returns its digest."""
+    """Stores an archive as the agent stores a download. Returns its digest."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as tar:
         for name in files:

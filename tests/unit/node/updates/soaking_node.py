@@ -18,7 +18,7 @@ HOOK = '#!/bin/sh\n[ ! -e "$DIRECTORY/busy" ] || { echo noise; echo "a call is o
 
 
 class Node:
-    """The components of one updating process, with clocks that the test sets."""
+    """The components of one updater service, with manual clocks."""
 
     secrets_directory = ""
 
@@ -69,7 +69,7 @@ class Node:
         end_s = self.now_s + within_s
         while not is_done():
             assert self.now_s < end_s, [self.record(name).updates for name in self._names]
-            self.now_s += max(0.01, min(1.0, *(each.step() for each in self._components.values())))
+            self.now_s += max(0.01, min(1.0, *(component.step() for component in self._components.values())))
 
     def run_for(self, duration_s: float) -> None:
         end_s = self.now_s + duration_s
@@ -89,7 +89,7 @@ class Node:
         return self.record(name).updates[0].reason
 
     def kill(self, name: str = "app") -> Path:
-        """Lets the active release fail. Returns the file that does so."""
+        """Makes the active release fail. Returns the marker file that causes the failure."""
         file = (self.path / name / "current/bad").resolve()
         file.touch()
         return file

@@ -13,7 +13,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.settings.config_files import FILES_KEY
 from souverix.trust import secret_values
 from souverix.trust.documents import sha256_digest
-from tests.archives import tar_of
+from tests.support.builders.archives import tar_of
 from tests.unit.node.updates.soaking_node import Node
 
 MANIFEST = """\
@@ -48,8 +48,8 @@ class Host(Node):
         return update
 
     def files(self) -> dict[str, str]:
-        found = (each for each in self.etc.rglob("*") if each.is_file())
-        return {str(each.relative_to(self.etc)): each.read_text() for each in found}
+        found = (path for path in self.etc.rglob("*") if path.is_file())
+        return {str(path.relative_to(self.etc)): path.read_text() for path in found}
 
     def mode(self, path: str = "app.conf") -> int:
         return (self.etc / path).stat().st_mode & 0o7777
@@ -61,6 +61,6 @@ class Host(Node):
         return text
 
 
-def config(files: dict[str, str] | None = None, **values: object) -> str:
+def config_json(files: dict[str, str] | None = None, **values: object) -> str:
     document = values | ({FILES_KEY: files} if files else {})
     return json.dumps(document, sort_keys=True, ensure_ascii=False, separators=(",", ":"))

@@ -30,10 +30,10 @@ from souverix.v1 import (
     options_pb2,
     revocation_pb2,
 )
-from tests.certificates import CertificateTree
-from tests.federation_fixture import ROOT
+from tests.support.builders.certificates import CertificateTree
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served, zone_served
+from tests.unit.controller.single_controllers import expect_rpc_error, serve_root, serve_zone
 from tools.lab.waiting import DEADLINE_S, until
 
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
@@ -44,25 +44,25 @@ ONE = "a1" * 32
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with region-a below it."""
-    async with root_served(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as served:
+    async with serve_root(tmp_path / "root", access=AccessSection("enforce", ("user:admin",))) as controller:
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = ROOT
-        await served.stub.CreateDomain(creation, **ADMIN)
-        yield served
+        await controller.stub.CreateDomain(creation, **ADMIN)
+        yield controller
 
 
-def revoking(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
+def revoke_request(**fields: Any) -> revocation_pb2.RevokeCertificateRequest:
     return revocation_pb2.RevokeCertificateRequest(**{"reason": "lost", "domain": "region-a", **fields})
 
 
 def of_node(name: str = "n1", **fields: Any) -> revocation_pb2.RevokeCertificateRequest:
-    request = revoking(**fields)
+    request = revoke_request(**fields)
     request.identity.principal = f"node:{name}"
     return request
 
 
-async def revoke(served: Controller, request: revocation_pb2.RevokeCertificateRequest) -> Any:
-    return (await served.stub.RevokeCertificate(request, **ADMIN)).revocation
+async def revoke(controller: Controller, request: revocation_pb2.RevokeCertificateRequest) -> Any:
+    return (await controller.stub.RevokeCertificate(request, **ADMIN)).revocation
 
 
 async def test_owner_and_expiry_are_read_from_the_certificate(
@@ -70,15 +70,15 @@ async def test_owner_and_expiry_are_read_from_the_certificate(
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.USER, "bob").read().leaf
     for data in (to_pem([leaf]), b"Certificate:\n    Data:\n" + to_pem([leaf]), to_der(leaf)):
-        made = await revoke(controller, revoking(certificate=data))
+        made = await revoke(controller, revoke_request(certificate=data))
         assert made.name == f"domains/region-a/revocations/sha256-{fingerprint(leaf)}"
         assert (made.update_principal, made.last_controller) == ("user:admin", "global-control")
         assert made.spec.expire_time.ToDatetime() == leaf.not_valid_after_utc.replace(tzinfo=None)
-    code, info, text = await refusal(
-        controller.stub.RevokeCertificate(revoking(certificate=to_der(leaf), domain=ROOT), **ADMIN)
+    error = await expect_rpc_error(
+        controller.stub.RevokeCertificate(revoke_request(certificate=to_der(leaf), domain=ROOT), **ADMIN)
     )
-    assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
-    assert "domain region-a, not global" in text
+    assert (error.code, error.info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
+    assert "domain region-a, not global" in error.message
 
 
 async def test_machine_certificate_revocation_outlives_its_renewals(
@@ -86,15 +86,15 @@ async def test_machine_certificate_revocation_outlives_its_renewals(
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.NODE, "n1").read().leaf
     ends = leaf.not_valid_after_utc.replace(tzinfo=None)
-    made = await revoke(controller, revoking(certificate=to_der(leaf)))
+    made = await revoke(controller, revoke_request(certificate=to_der(leaf)))
     assert made.spec.principal == "node:n1"
     assert made.spec.expire_time.ToDatetime() >= ends + MAX_LEAF_LIFETIME
     end = Timestamp(seconds=int(time.time()) + 3600)
-    by_fingerprint = revoking(fingerprint=ONE, certificate_expire_time=end)
+    by_fingerprint = revoke_request(fingerprint=ONE, certificate_expire_time=end)
     made = await revoke(controller, by_fingerprint)
     assert made.spec.principal == ""
     assert made.spec.expire_time.seconds == end.seconds + MAX_LEAF_LIFETIME.total_seconds()
-    by_number = revoking(serial_number="1f", certificate_expire_time=end)
+    by_number = revoke_request(serial_number="1f", certificate_expire_time=end)
     assert (await revoke(controller, by_number)).spec.expire_time == end
 
 
@@ -102,16 +102,18 @@ async def test_ca_is_revoked_in_its_issuing_domain_and_the_root_ca_cannot_be_rev
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(revoking(certificate=region), **ADMIN))
-    assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
-    made = await revoke(controller, revoking(certificate=region, domain=""))
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(revoke_request(certificate=region), **ADMIN))
+    assert (error.code, error.info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, ROOT)
+    made = await revoke(controller, revoke_request(certificate=region, domain=""))
     assert made.domain == ROOT
     top = to_der(certificate_tree.authorities[ROOT].certificate)
-    assert (await revoke(controller, revoking(certificate=top, domain=ROOT))).domain == ROOT
+    assert (await revoke(controller, revoke_request(certificate=top, domain=ROOT))).domain == ROOT
     root = to_der(certificate_tree.root.certificate)
-    code, _, text = await refusal(controller.stub.RevokeCertificate(revoking(certificate=root, domain=ROOT), **ADMIN))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
-    assert "rotate the root CA instead" in text
+    error = await expect_rpc_error(
+        controller.stub.RevokeCertificate(revoke_request(certificate=root, domain=ROOT), **ADMIN)
+    )
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "rotate the root CA instead" in error.message
 
 
 async def test_latest_identity_revocation_takes_precedence(controller: Controller) -> None:
@@ -126,25 +128,25 @@ async def test_latest_identity_revocation_takes_precedence(controller: Controlle
     second = await revoke(controller, earlier)
     assert second.spec.certificates.identity.issued_before.seconds == revoked_s
     assert second.etag != first.etag
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
-    assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(etag=first.etag), **ADMIN))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
     future = of_node()
     future.identity.issued_before.seconds = int(time.time()) + 3600
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(future, **ADMIN))
-    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(future, **ADMIN))
+    assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_list_returns_active_revocations(controller: Controller) -> None:
     now_s = int(time.time())
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n2", domain=ROOT))
-    short = revoking(serial_number="2f", certificate_expire_time=Timestamp(seconds=now_s + 1))
+    short = revoke_request(serial_number="2f", certificate_expire_time=Timestamp(seconds=now_s + 1))
     named = await revoke(controller, short)
 
     async def ids(**fields: Any) -> list[str]:
         request = revocation_pb2.ListRevocationsRequest(**fields)
         reply = await controller.stub.ListRevocations(request, **ADMIN)
-        return [each.id for each in reply.revocations]
+        return [revocation.id for revocation in reply.revocations]
 
     both = [f"identity-node-{name}" for name in ("n2", "n1")]
     await until(lambda: time.time() >= now_s + 1)
@@ -160,8 +162,8 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
         ("domains/region-a/revocations/other", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         request = revocation_pb2.GetRevocationRequest(name=name)
-        found, _, _ = await refusal(controller.stub.GetRevocation(request, **ADMIN))
-        assert found is code
+        error = await expect_rpc_error(controller.stub.GetRevocation(request, **ADMIN))
+        assert error.code is code
 
 
 @pytest.mark.parametrize(
@@ -177,18 +179,18 @@ async def test_list_returns_active_revocations(controller: Controller) -> None:
 async def test_invalid_revocation_target_is_rejected(
     controller: Controller, fields: dict[str, Any], field: str
 ) -> None:
-    request = revoking(**fields)
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(request, **ADMIN))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
+    request = revoke_request(**fields)
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(request, **ADMIN))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
 async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(controller: Controller) -> None:
     tried = await controller.stub.RevokeCertificate(of_node(validate_only=True), **ADMIN)
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
-    over = revoking(fingerprint=ONE, certificate_expire_time=Timestamp(seconds=1000))
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(over, **ADMIN))
-    assert code is grpc.StatusCode.FAILED_PRECONDITION
+    over = revoke_request(fingerprint=ONE, certificate_expire_time=Timestamp(seconds=1000))
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(over, **ADMIN))
+    assert error.code is grpc.StatusCode.FAILED_PRECONDITION
     listed = await controller.stub.ListRevocations(revocation_pb2.ListRevocationsRequest(), **ADMIN)
     assert not listed.revocations
 
@@ -202,15 +204,15 @@ async def test_retried_request_returns_the_original_result(controller: Controlle
 
 
 async def test_only_domain_admins_can_revoke(controller: Controller) -> None:
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(), **ALICE))
-    assert (code, info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(), **ALICE))
+    assert (error.code, error.info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
     await controller.stub.CreateRoleBinding(
         access_pb2.CreateRoleBindingRequest(domain="region-a", binding_id="b1", spec=spec), **ADMIN
     )
     await controller.stub.RevokeCertificate(of_node(), **ALICE)
-    code, _, _ = await refusal(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
-    assert code is grpc.StatusCode.PERMISSION_DENIED
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node(domain=ROOT), **ALICE))
+    assert error.code is grpc.StatusCode.PERMISSION_DENIED
 
 
 async def test_per_domain_limit_applies_only_to_new_revocations(
@@ -219,20 +221,20 @@ async def test_per_domain_limit_applies_only_to_new_revocations(
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 2)
     for name in ("n1", "n2"):
         await revoke(controller, of_node(name))
-    code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
-    assert (code, info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
+    error = await expect_rpc_error(controller.stub.RevokeCertificate(of_node("n3"), **ADMIN))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REVOCATIONS")
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n3", domain=ROOT))
 
 
 async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(tmp_path: Path) -> None:
-    """It is not even master of its domain, and has no autonomy: what is lost there is told there."""
-    async with zone_served(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
+    """A lost certificate can be revoked locally, even by a zone without authority or autonomy."""
+    async with serve_zone(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
         assert made.revocation.domain == "edge-a1"
         assert not made.receipt.unconfirmed
-        code, info, _ = await refusal(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
-        assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
+        error = await expect_rpc_error(zone.stub.RevokeCertificate(of_node(domain=ROOT)))
+        assert (error.code, error.info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
 async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(controller: Controller) -> None:
@@ -268,7 +270,7 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
     confirm = {"step": lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED}
     controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))
     identity = revocation_pb2.RevokedIdentity(principal=principal)
-    old = revoking(domain=ROOT, identity=identity)
+    old = revoke_request(domain=ROOT, identity=identity)
     old.identity.issued_before.seconds = int(time.time() - timedelta(days=1).total_seconds())
     await revoke(controller, old)
     for transition in ("ENROLL", "ACTIVATE"):
@@ -276,7 +278,7 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
     await move("START_DECOMMISSION", reason="end of life")
     with pytest.raises(grpc.aio.AioRpcError, match=f"souverixctl pki revoke {principal}"):
         await move("CONFIRM_DECOMMISSION_STEP", **confirm)
-    await revoke(controller, revoking(domain=ROOT, identity=identity))
+    await revoke(controller, revoke_request(domain=ROOT, identity=identity))
     await move("CONFIRM_DECOMMISSION_STEP", step=lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED)
     done = await move("CONFIRM_DECOMMISSION_STEP", **confirm)
     assert lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps

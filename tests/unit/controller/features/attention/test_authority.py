@@ -20,7 +20,7 @@ from federation.state.conflicts import build_conflict_record
 from federation.writes.lost_changes import write_deletion_conflicts
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import audit_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE = "edge-a1"
@@ -28,7 +28,7 @@ ZONE = "edge-a1"
 
 def tree() -> tuple[MemoryController, MemoryController]:
     root = root_controller()
-    return root, controller_below(root, f"{ZONE}-control", ZONE)
+    return root, child_controller(root, f"{ZONE}-control", ZONE)
 
 
 def context(controller: MemoryController, now_ms: int) -> CheckContext:
@@ -85,7 +85,7 @@ def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
 
 
 def test_conflicting_authority_records_report_both_masters_of_record() -> None:
-    """The zone's authority was moved while it was cut off, and both masters moved that of the cell below it."""
+    """The zone's authority was moved while it was partitioned, and both masters moved that of the cell below it."""
     root, zone = tree()
     cell = "cell-1"
     zone.declare(cell, ZONE)
@@ -119,10 +119,10 @@ def test_planned_transfer_is_reported_as_stuck_after_a_timeout() -> None:
 
 def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     root, _ = tree()
-    told = audit_pb2.AuditRecord(
+    audit_record = audit_pb2.AuditRecord(
         action="superseded.write", details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"}
     )
-    write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, told, principal="controller:x"))
+    write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, audit_record, principal="controller:x"))
     result = check_late_write(context(root, root.now_ms), ROOT, write)
     (found,) = result.conditions
     assert (found.kind, found.domain, found.subject) == (AUTHORITY_MISMATCH, ZONE, "controllers/old-control")
@@ -131,6 +131,6 @@ def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     assert check_late_write(context(root, result.requeue_at_ms), ROOT, write) == CheckResult()
     before_ms = found.since_ms - 1
     assert check_late_write(context(root, before_ms), ROOT, write) == CheckResult((), found.since_ms)
-    other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
+    other = audit_pb2.AuditRecord(action="about superseded.write", details=audit_record.details)
     note = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, other, principal="controller:x"))
     assert check_late_write(context(root, root.now_ms), ROOT, note) == CheckResult()

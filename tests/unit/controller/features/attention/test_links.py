@@ -31,7 +31,7 @@ from federation.events.chain import compute_key_id
 from federation.events.identifiers import Key
 from souverix.internal.v1 import records_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 LIMITS = AttentionLimits()
 ZONE, REGION = "edge-a1", "region-a"
@@ -39,8 +39,8 @@ ZONE, REGION = "edge-a1", "region-a"
 
 def tree() -> tuple[MemoryController, MemoryController, MemoryController]:
     root = root_controller()
-    region = controller_below(root, f"{REGION}-control", REGION)
-    zone = controller_below(region, f"{ZONE}-control", ZONE)
+    region = child_controller(root, f"{REGION}-control", REGION)
+    zone = child_controller(region, f"{ZONE}-control", ZONE)
     root.receive_from(region)
     return root, region, zone
 
@@ -136,16 +136,16 @@ def test_child_near_its_limit_is_reported_before_it_is_throttled(
     signal: LimitSignal, severity: Severity | None
 ) -> None:
     found = list(check_limits(signal, REGION, 0))
-    assert [each.severity for each in found] == ([severity] if severity else [])
-    for each in found:
-        assert (each.kind, each.domain, each.subject) == (CHILD_LIMIT, REGION, f"domains/{ZONE}")
-        assert all(reason in each.message for reason in signal.throttle_reasons)
+    assert [condition.severity for condition in found] == ([severity] if severity else [])
+    for condition in found:
+        assert (condition.kind, condition.domain, condition.subject) == (CHILD_LIMIT, REGION, f"domains/{ZONE}")
+        assert all(reason in condition.message for reason in signal.throttle_reasons)
 
 
 def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     root = root_controller()
     stranger = MemoryController("edge-a1-control", ZONE, root.root_signer)
-    elder = controller_below(root, "region-a-control", REGION)
+    elder = child_controller(root, "region-a-control", REGION)
     elder.declare(ZONE, REGION, stranger)
     stranger.receive_from(root)
     stranger.receive_from(elder)
@@ -158,8 +158,8 @@ def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
-    assert {each.kind for each in found} == {STREAM_WAITING}
-    assert {each.domain for each in found} == {"region-b"}
+    assert {condition.kind for condition in found} == {STREAM_WAITING}
+    assert {condition.domain for condition in found} == {"region-b"}
     assert "cannot be applied yet" in found[0].message
 
 
@@ -186,7 +186,7 @@ def test_a_backlog_belongs_to_the_nodes_domain() -> None:
 
 def test_superseded_root_key_is_reported_until_the_configuration_is_updated() -> None:
     root = root_controller()
-    zone = controller_below(root, f"{ZONE}-control", ZONE)
+    zone = child_controller(root, f"{ZONE}-control", ZONE)
     assert not list(check_root(zone.state, zone.name, ZONE, zone.now_ms))
     new = Ed25519Signer.generate()
     root.rotate_root(new)

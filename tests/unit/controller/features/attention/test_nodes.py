@@ -61,8 +61,8 @@ from federation.events.identifiers import Aspect
 from souverix.internal.v1 import records_pb2
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import attestation_pb2, connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2, reconnect_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT, START_MS, root_controller
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.memory_controller import ROOT, START_MS, root_controller
 from tools.lab.policies import write_policy
 
 NODE = "nodes/n1"
@@ -261,7 +261,7 @@ def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node)
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
     assert "drifted fields: components.app.target_version; drift" in found.message
-    # What the node applied later dates it, but never beyond the report: its clock may be wrong.
+    # A later apply time dates the item, but is capped at the report time because the node's clock may be wrong.
     node.report(components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9))
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
@@ -312,8 +312,8 @@ def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node
 
 def test_rejected_release_is_reported_once_regardless_of_desired_state(node: Node) -> None:
     update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
-    refused = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
-    component = {"name": "gateway", "updates": [update], "verification": refused}
+    rejection = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
+    component = {"name": "gateway", "updates": [update], "verification": rejection}
     node.report(components=[*running_app("2.0.0"), component])
     (found,) = node.check().conditions
     assert found.message == "the node rejected gateway 6.6: it is not signed"
@@ -336,7 +336,7 @@ def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
             "update_time": timestamp(START_MS + HOUR_MS),
         }
         node.report(components=[*running_app("2.0.0"), {"name": "gateway", "updates": [update]}])
-        return [each for each in node.check().conditions if each.kind is UPDATE_FAILED]
+        return [condition for condition in node.check().conditions if condition.kind is UPDATE_FAILED]
 
     node.desire("2.0.1")
     (found,) = report("ROLLED_BACK")

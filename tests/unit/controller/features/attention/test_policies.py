@@ -11,8 +11,8 @@ from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.decisions import draft_promotion
 from controller.fleet.revisions.history import read_policy_history
-from tests.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop, tree_with_node
+from tests.support.fakes.memory_controller import ROOT, MemoryController
+from tests.unit.controller.fleet.twin.drift_steps import ZONE, put_policy, stop_rollout, tree_with_node
 
 
 @pytest.fixture
@@ -33,8 +33,8 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     """Checks the policies that the last commit touched, and returns the next step by kind."""
     assert tree.last_applied is not None
     tracker, context = start_tracker(tree, own_domain)
-    results = (tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied))
-    return {each.kind.name: each.next_step for result in results for each in result.conditions}
+    results = (tracker.evaluate(context, source) for source in tracker.affected_sources(tree.last_applied))
+    return {condition.kind.name: condition.next_step for result in results for condition in result.conditions}
 
 
 def edit(tree: MemoryController, domain: str = ROOT, policy: str = "base", **spec: Any) -> list[str]:
@@ -50,7 +50,7 @@ def password(value: str) -> dict[str, str]:
 @pytest.mark.parametrize("domain", [ROOT, ZONE])
 def test_an_aborted_policy_is_degraded_until_the_next_edit(tree: MemoryController, domain: str) -> None:
     assert edit(tree, target_version="2.0", strategy={}) == []
-    stop(tree, abort=True, domain=domain)
+    stop_rollout(tree, abort=True, domain=domain)
     assert items(tree, domain) == {"policy-degraded": "souverixctl rollout status global/base"}
     edit(tree, target_version="2.1", strategy={})
     assert items(tree, domain) == {}
@@ -65,7 +65,7 @@ def test_a_revert_or_an_abort_can_restore_a_replaced_secret(tree: MemoryControll
     assert edit(tree, config=password("a"), target_version="2") == ["secret-restored"]
     assert edit(tree, config=password("c")) == []
     assert edit(tree, config=password("d"), strategy={}) == []
-    stop(tree, abort=True)
+    stop_rollout(tree, abort=True)
     assert "secret-restored" in items(tree)
 
 

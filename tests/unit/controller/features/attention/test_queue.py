@@ -31,29 +31,29 @@ def condition(
 
 
 def put(queue: AttentionQueue, *conditions: Condition) -> None:
-    for each in conditions:
-        queue.put(each.subject, [each])
+    for condition in conditions:
+        queue.put(condition.subject, [condition])
     queue.refresh()
 
 
-def shown(queue: AttentionQueue) -> list[QueueItem]:
+def sorted_items(queue: AttentionQueue) -> list[QueueItem]:
     return sorted(queue.items(), key=lambda item: item.id)
 
 
-def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
-    return AttentionQueue(lambda subject: [c for c in told if c.subject == subject], group_threshold)
+def a_queue(*conditions: Condition, group_threshold: int = 3) -> AttentionQueue:
+    return AttentionQueue(lambda subject: [c for c in conditions if c.subject == subject], group_threshold)
 
 
 def test_condition_has_an_item_until_it_is_resolved() -> None:
     queue = a_queue()
     put(queue, condition(1))
-    (item,) = shown(queue)
+    (item,) = sorted_items(queue)
     assert item.id == item_id(Cause(NODE_DRIFT, DOMAIN, "nodes/n001"))
     assert (item.message, item.since_ms, item.nodes) == ("words of 1", 10, 1)
     assert queue.is_active(condition(1).cause)
     queue.put("nodes/n001", [])
     queue.refresh()
-    assert shown(queue) == []
+    assert sorted_items(queue) == []
     assert queue.ended_after(0) == {item.id: DOMAIN}
     assert not queue.is_active(condition(1).cause)
 
@@ -65,7 +65,7 @@ def test_only_a_different_condition_changes_the_item() -> None:
     put(queue, condition(1))
     assert queue.revision == before
     put(queue, condition(1, severity=Severity.HIGH))
-    (item,) = shown(queue)
+    (item,) = sorted_items(queue)
     assert queue.item_revision(item.id) > before
 
 
@@ -73,7 +73,7 @@ def test_group_has_the_earliest_start_and_highest_severity_of_its_members() -> N
     queue = a_queue()
     put(queue, *(condition(n, 100 - n) for n in range(8)))
     put(queue, condition(8, 500, severity=Severity.CRITICAL))
-    (group,) = shown(queue)
+    (group,) = sorted_items(queue)
     assert (group.subject, group.nodes, group.severity) == (f"domains/{DOMAIN}", 9, Severity.CRITICAL)
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
@@ -86,23 +86,23 @@ def test_group_stays_correct_as_members_are_added_and_removed() -> None:
     for _ in range(60):
         put(queue, *(condition(n, 100 + n) for n in range(6)))
         put(queue, condition(0, 50))
-        (group,) = shown(queue)
+        (group,) = sorted_items(queue)
         assert (group.since_ms, group.examples[0]) == (50, "nodes/n000")
     queue.put("nodes/n000", [])
     queue.refresh()
-    (group,) = shown(queue)
+    (group,) = sorted_items(queue)
     assert (group.since_ms, group.nodes) == (101, 5)
 
 
 def test_shrinking_group_splits_into_individual_items() -> None:
-    told = [condition(n, 10 + n) for n in range(5)]
-    queue = a_queue(*told)
-    put(queue, *told)
-    assert len(shown(queue)) == 1
+    conditions = [condition(n, 10 + n) for n in range(5)]
+    queue = a_queue(*conditions)
+    put(queue, *conditions)
+    assert len(sorted_items(queue)) == 1
     for node in (0, 1):
         queue.put(f"nodes/n{node:03}", [])
     queue.refresh()
-    assert sorted(item.message for item in shown(queue)) == ["words of 2", "words of 3", "words of 4"]
+    assert sorted(item.message for item in sorted_items(queue)) == ["words of 2", "words of 3", "words of 4"]
 
 
 def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
@@ -115,7 +115,7 @@ def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
     queue.refresh()
     queue.put("links", links[:2])
     queue.refresh()
-    assert sorted(item.message for item in shown(queue)) == ["debt 0", "debt 1"]
+    assert sorted(item.message for item in sorted_items(queue)) == ["debt 0", "debt 1"]
 
 
 def test_condition_without_a_recorded_start_keeps_its_first_seen_time() -> None:
@@ -156,19 +156,19 @@ steps = st.lists(
 def test_items_depend_only_on_the_latest_conditions_from_each_source(
     history: list[tuple[int, AttentionKind | None, int, Severity]], chance: random.Random
 ) -> None:
-    """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no record dates."""
+    """Incremental updates and a rebuild in any order give the same items, except for times that are not recorded."""
     last: dict[str, list[Condition]] = {}
-    told: dict[str, list[Condition]] = {}
-    live = AttentionQueue(lambda subject: told.get(subject, []), 3)
+    conditions: dict[str, list[Condition]] = {}
+    live = AttentionQueue(lambda subject: conditions.get(subject, []), 3)
     for node, kind, since_ms, severity in history:
         subject = f"nodes/n{node:03}"
         found = [condition(node, since_ms, kind, severity)] if kind is not None else []
-        told[subject] = last[subject] = found
+        conditions[subject] = last[subject] = found
         live.put(subject, found)
         if chance.random() < 0.5:
             live.refresh()
     live.refresh()
-    rebuilt = AttentionQueue(lambda subject: told.get(subject, []), 3)
+    rebuilt = AttentionQueue(lambda subject: conditions.get(subject, []), 3)
     order = list(last)
     chance.shuffle(order)
     for subject in order:
@@ -176,12 +176,12 @@ def test_items_depend_only_on_the_latest_conditions_from_each_source(
     rebuilt.refresh()
 
     def dated(queue: AttentionQueue) -> list[QueueItem]:
-        return [item for item in shown(queue) if item.kind is not NODE_UNHEALTHY]
+        return [item for item in sorted_items(queue) if item.kind is not NODE_UNHEALTHY]
 
     assert dated(live) == dated(rebuilt)
     undated = [NODE_UNHEALTHY]
-    assert [(i.id, i.nodes) for i in shown(live) if i.kind in undated] == [
-        (i.id, i.nodes) for i in shown(rebuilt) if i.kind in undated
+    assert [(i.id, i.nodes) for i in sorted_items(live) if i.kind in undated] == [
+        (i.id, i.nodes) for i in sorted_items(rebuilt) if i.kind in undated
     ]
 
 
@@ -195,7 +195,7 @@ def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQu
 
 def test_offline_relay_has_one_item_until_it_reconnects() -> None:
     relay, stays_away, returns, direct = (away(0, kind=NODE_DISCONNECTED), away(1, 0), away(2, 0), away(3))
-    current = {each.subject: each for each in (stays_away, relay, returns, direct)}
+    current = {condition.subject: condition for condition in (stays_away, relay, returns, direct)}
     queue = queue_of(current, 20)
     put(queue, *current.values())
     items = {item.subject: item for item in queue.items()}
@@ -241,7 +241,7 @@ def test_each_offline_node_is_counted_once_regardless_of_history(
 @pytest.mark.parametrize("group_threshold", [1, 20])
 def test_relay_item_has_the_severity_of_the_nodes_behind_it(group_threshold: int) -> None:
     urgent = replace(away(1, 0), severity=Severity.HIGH)
-    current = {each.subject: each for each in (away(0), urgent, away(2, 0), away(3))}
+    current = {condition.subject: condition for condition in (away(0), urgent, away(2, 0), away(3))}
     queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     assert [item.severity for item in queue.items() if item.nodes > 1] == [Severity.HIGH]
@@ -251,7 +251,7 @@ def test_relay_item_has_the_severity_of_the_nodes_behind_it(group_threshold: int
 
 @pytest.mark.parametrize("group_threshold", [1, 20])
 def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_threshold: int) -> None:
-    current = {each.subject: each for each in (away(0), away(1, 0), away(2, 0), away(3))}
+    current = {condition.subject: condition for condition in (away(0), away(1, 0), away(2, 0), away(3))}
     queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     nodes = {away(number).subject for number in (1, 3, 9)}

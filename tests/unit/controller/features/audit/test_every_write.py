@@ -29,16 +29,16 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import audit_pb2
-from tests.advisories import case
-from tests.components import app
-from tests.unit.controller.enrolling import enrolling, laid_out
-from tests.unit.controller.features.advisories.vex.signing import exemption, signed
+from tests.support.builders.advisories import read_case
+from tests.support.builders.components import app
+from tests.unit.controller.enrollment_harness import create_enrollment_files, serve_enrollment
+from tests.unit.controller.features.advisories.vex.signing import exemption_spec, signed_vex
 from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor
-from tests.unit.controller.features.moves.moving_zone import MOVE, in_sync, moved
-from tests.unit.controller.features.supply.signers import enveloped, provenance
+from tests.unit.controller.features.moves.moving_zone import MOVE, move_zone, wait_until_in_sync
+from tests.unit.controller.features.supply.signers import signed_envelope, slsa_provenance
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import tree_in
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.linked_federation import run_controller_tree
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.swtpm import Manufacturer
 from tools.lab.waiting import until
 
@@ -56,7 +56,7 @@ OF_CERTIFICATES = {
 DIGEST = f"sha256:{hashlib.sha256(b'x').hexdigest()}"
 
 
-async def write_nodes(check: Auditor, top: Controller) -> None:
+async def write_nodes(check: Auditor, root: Controller) -> None:
     n1 = {"name": "nodes/n1"}
     await check("CreateNode", "create", "region:  -> eu", node_id="n1", spec={"region": "eu"})
     await check("BatchCreateNodes", "create", "exists:  -> true", items=[{"node_id": "n2"}, {"node_id": "n3"}])
@@ -78,9 +78,9 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
     await check("CancelCommand", "cancel", "command_cancel", name=issued.command.name)
     await check("AttestNode", "attest", "attestation_trigger", **n1)
     measured = ATTESTATION.message(measurements_digest=DIGEST, public_key=bytes(32))
-    await top.write(Key("global", "nodes/n1", ATTESTATION), measured)
+    await root.write(Key("global", "nodes/n1", ATTESTATION), measured)
     await check("AcceptMeasurements", "accept", "attestation_baseline", **n1, measurements_digest=DIGEST)
-    await top.write(Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1"))
+    await root.write(Key("global", "nodes/n1", AGENT_KEY), AGENT_KEY.message(public_key=bytes(32), key_id="k1"))
     await check("ResetAgentKey", "reset-key", "key_id: k1 -> ", **n1)
     await check(
         "TransitionNode",
@@ -90,7 +90,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
         transition="LIFECYCLE_TRANSITION_QUARANTINE",
         exit_condition="seen",
     )
-    await top.clock.advance(seconds=5)
+    await root.clock.advance(seconds=5)
     item = (await check.call("ListAttentionItems")).items[0]
     await check(
         "MarkAttentionItem", "acknowledge", "-> ACKNOWLEDGED", name=item.name, state="ATTENTION_STATE_ACKNOWLEDGED"
@@ -116,7 +116,7 @@ async def write_nodes(check: Auditor, top: Controller) -> None:
 
 
 async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
-    envelope = enveloped(builder, provenance())
+    envelope = signed_envelope(builder, slsa_provenance())
     kinds: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
         ("Policy", "policies", "v1", {"version": "v1", "components": app("7.1"), "strategy": {"max_unavailable": 1}}),
         ("RoleBinding", "bindings", "user:bob", {"role": "ROLE_VIEWER", "members": ["user:bob"]}),
@@ -138,10 +138,12 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     job = {"action": {"ping": {}}, "node_filter": "tags:lab"}
     await check("CreateJob", "create", "-> tags:lab", domain="global", job_id="x", spec=job)
     await check("DeleteJob", "delete", "tags:lab ->", name="domains/global/jobs/x")
-    document = signed(case("cyclonedx-vex"))
+    document = signed_vex(read_case("cyclonedx-vex"))
     await check("CreateVexDocument", "create", "content:  -> (", domain="global", document_id="x", spec=document)
     await check("DeleteVexDocument", "delete", "content: (", name="domains/global/vex-documents/x")
-    await check("CreateExemption", "create", "-> lookups are off", domain="global", exemption_id="x", spec=exemption())
+    await check(
+        "CreateExemption", "create", "-> lookups are off", domain="global", exemption_id="x", spec=exemption_spec()
+    )
     name = "domains/global/exemptions/x"
     await check("UpdateExemption", "update", "-> later", exemption={"name": name, "spec": {"component": "later"}})
     await check("DeleteExemption", "delete", "later ->", name=name)
@@ -162,33 +164,33 @@ async def write_resources(check: Auditor, builder: CryptoSigner) -> None:
     await check("UploadSbom", "upload", "-> global", data=sbom.encode())
     await check("UploadEnvelope", "upload", "-> global", data=envelope.document)
     await check("UploadPayload", "upload", "-> global", digest=DIGEST, size_bytes=1, data=b"x")
-    await check("ImportAdvisories", "import", "-> 1 advisories", data=case("osv-pypi-unsorted"))
+    await check("ImportAdvisories", "import", "-> 1 advisories", data=read_case("osv-pypi-unsorted"))
     await check("DeletePayload", "delete", "true ->", digest=DIGEST)
 
 
-async def write_federation(check: Auditor, top: Controller, federation: Federation) -> None:
-    zone = await federation.start_below(top, "z-control", "z", master=top.name)
+async def write_federation(check: Auditor, root: Controller, federation: UnlinkedFederation) -> None:
+    zone = await federation.start_below(root, "z-control", "z", master=root.name)
 
-    await top.create_policy("z", "p")
+    await root.create_policy("z", "p")
     await zone.write(Key("z", "policies/p", POLICY), POLICY.message(version="v2"), unconfirmed=True)
     at_zone = Auditor(zone.stub)
-    pieces = await at_zone("ExportBundle", "export", "", audience=top.name)
+    pieces = await at_zone("ExportBundle", "export", "", audience=root.name)
     check.checked |= at_zone.checked
-    await check("ImportBundle", "import", "", data=b"".join(each.data for each in pieces))
-    await until(lambda: top.audited("conflict.recorded"), "the conflict")
-    [recorded] = top.audited("conflict.recorded")
+    await check("ImportBundle", "import", "", data=b"".join(piece.data for piece in pieces))
+    await until(lambda: root.audited("conflict.recorded"), "the conflict")
+    [recorded] = root.audited("conflict.recorded")
     assert recorded.origin == audit_pb2.AUDIT_ORIGIN_CONFLICT
-    assert [(each.old_value, each.new_value) for each in recorded.changes] == [("v2", "v1")]
+    assert [(change.old_value, change.new_value) for change in recorded.changes] == [("v2", "v1")]
     [conflict] = (await check.call("ListConflicts")).conflicts
     lost = zone.state.siblings(Key("z", "policies/p", POLICY))[0]
     await check(
         "RestoreConflictValue", "restore", "v1 -> v2", name=conflict.name, controller=zone.name, sequence=lost.sequence
     )
 
-    await top.create_policy("z", "q")
+    await root.create_policy("z", "q")
     await zone.write(Key("z", "policies/q", POLICY), POLICY.message(priority=7), unconfirmed=True)
-    await top.receive_from(zone)
-    await until(lambda: len(top.audited("conflict.recorded")) == 2, "the second conflict")
+    await root.receive_from(zone)
+    await until(lambda: len(root.audited("conflict.recorded")) == 2, "the second conflict")
     [conflict] = (await check.call("ListConflicts", states=["CONFLICT_STATE_OPEN"])).conflicts
     await check("MergeConflict", "merge", "-> 7", name=conflict.name)
 
@@ -196,7 +198,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     events = [event_pb2.Event(hlc=1, subject="nodes/n9", inventory={}).SerializeToString()]
     signed = sign_chain(key, stream, 1, extend_chain(chain_start(stream), events))
     batch = event_pb2.EventBatch(stream=stream_to_message(stream), first_sequence=1, events=events, signature=signed)
-    await top.submit(lambda proposal: proposal.receive(zone.name, batch))
+    await root.submit(lambda proposal: proposal.receive(zone.name, batch))
     [unapplied] = (await check.call("ListUnappliedBatches")).batches
     await check("DecideUnappliedBatch", "accept", "-> ACCEPT", name=unapplied.name, decision="BATCH_DECISION_ACCEPT")
 
@@ -215,41 +217,41 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
     await check("RevokeController", "revoke", "stream_revoked", controller=zone.name)
     await check("ConfirmMembership", "confirm", "retirement", exclude=["y"])
     await check("RetireDomain", "retire", "retirement", name="domains/z", force=True)
-    chain = [sign_rotation([], top.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
+    chain = [sign_rotation([], root.state.keys.roots.genesis_hash, federation.root, Ed25519Signer.generate())]
     await check("PublishRootChain", "publish", "new_public_key", chain={"rotations": chain})
-    await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
+    await check("PrepareSigningKey", "prepare", f"{root.signer.key_id} ->")
 
 
 async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSigner) -> None:
-    async with federation_in(tmp_path) as federation:
+    async with run_unlinked_federation(tmp_path) as federation:
         federation.features = FEATURES
-        top = await federation.start_root()
-        check = Auditor(top.stub)
-        await write_nodes(check, top)
+        root = await federation.start_root()
+        check = Auditor(root.stub)
+        await write_nodes(check, root)
         await write_resources(check, builder)
-        await write_federation(check, top, federation)
-        await check("ReplayLog", "replay", "", controller=top.state.controller)
+        await write_federation(check, root, federation)
+        await check("ReplayLog", "replay", "", controller=root.state.controller)
     assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
 
 
 async def test_each_domain_move_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "must_report_cutoff", lambda *_: False)  # So the move must be closed by hand.
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
         await tree.start()
-        await in_sync(tree["global"], "zone")
+        await wait_until_in_sync(tree["global"], "zone")
         check = Auditor(tree["global"].stub)
         await check("StartMove", "move", "parent:  -> b", **MOVE | {"successor": "zone-x"})
         await check("CancelMove", "cancel-move", "-> CANCEL", domain="zone")
-        await moved(tree)
+        await move_zone(tree)
         await check("CloseMove", "close-move", "a-control ->", domain="zone")
     assert check.checked == OF_MOVES
 
 
 async def test_each_certificate_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "EARLIEST_RENEWAL_FRACTION", 0.0)
-    async with enrolling(laid_out(tmp_path / "federation")) as zone:
+    async with serve_enrollment(create_enrollment_files(tmp_path / "federation")) as zone:
         check, certificates = Auditor(zone.stub), zone.federation.certificates
         spec = {"kind": "ENROLLMENT_KIND_NODE", "needs_approval": True, "max_uses": 3}
         made = await check("CreateJoinToken", "create", "kind:  -> NODE", spec=spec)

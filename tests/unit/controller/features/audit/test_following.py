@@ -11,7 +11,14 @@ from controller.fleet.audit.entries import write_audit
 from controller.pki.signing import Ed25519Signer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
-from tests.unit.controller.blocked_batches import ACCEPT, DISCARD, blocked_batch, build_batch, decide, root
+from tests.unit.controller.blocked_batches import (
+    ACCEPT,
+    DISCARD,
+    blocked_batch,
+    build_batch,
+    root,
+    write_batch_decision,
+)
 from tests.unit.controller.harness import Controller, as_caller
 
 __all__ = ["blocked_batch", "root"]
@@ -40,7 +47,7 @@ async def test_entry_accepted_while_disconnected_is_delivered(
     assert actions == ["first"]
     assert (await read_until_bookmark(root, token))[0] == []
 
-    await decide(root, blocked_batch, ACCEPT)
+    await write_batch_decision(root, blocked_batch, ACCEPT)
 
     actions, token = await read_until_bookmark(root, token)
     assert "late" in actions
@@ -55,7 +62,7 @@ async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
         while not (await anext(watch)).bookmark:
             pass
         await audit(root, "first")
-        await decide(root, blocked_batch, ACCEPT)
+        await write_batch_decision(root, blocked_batch, ACCEPT)
         response = await anext(watch)
 
     actions, _ = await read_until_bookmark(root, response.resume_token)
@@ -65,7 +72,7 @@ async def test_lagging_watch_issues_no_token_that_skips_a_late_entry(
 async def test_discarded_entry_is_neither_watched_nor_listed(
     root: Controller, blocked_batch: event_pb2.EventBatch
 ) -> None:
-    await decide(root, blocked_batch, DISCARD)
+    await write_batch_decision(root, blocked_batch, DISCARD)
 
     assert (await read_until_bookmark(root))[0] == []
     request = audit_pb2.ListAuditEntriesRequest(action="late")

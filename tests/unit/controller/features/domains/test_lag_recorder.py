@@ -17,7 +17,7 @@ from federation.sync.phases import SyncPhase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import full_autonomy
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, zone_served
+from tests.unit.controller.single_controllers import replicate_log, serve_zone
 from tools.lab.waiting import until
 
 PARENT = "global-control"
@@ -25,10 +25,10 @@ PARENT = "global-control"
 
 @pytest.fixture
 async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with zone_served(tmp_path, full_autonomy()) as (served, root):
+    async with serve_zone(tmp_path, full_autonomy()) as (controller, root):
         assert root.name == PARENT
-        await hand_over(root, served)
-        yield served
+        await replicate_log(root, controller)
+        yield controller
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def test_disconnected_controller_lags_and_synced_controller_does_not(zone:
     zone.scripted.up.clear()
     await until(lambda: _behind_s(lags))
     now = int(time.time()) // 60
-    await until(lambda: any(each.behind_s for each in lags.history.read(PARENT, now, now + 2, 1)))
+    await until(lambda: any(sample.behind_s for sample in lags.history.read(PARENT, now, now + 2, 1)))
 
 
 async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(

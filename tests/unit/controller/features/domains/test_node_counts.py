@@ -16,22 +16,22 @@ from controller.features.domains.node_counts import HOURS_PER_DAY, NodeCountReco
 from controller.features.domains.point_history import PointHistory
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
-from tests.components import app, running_app
-from tests.federation_fixture import ROOT
+from tests.support.builders.components import app, running_app
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.single_controllers import root_served
+from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with root_served(tmp_path) as served:
-        yield served
+    async with serve_root(tmp_path) as controller:
+        yield controller
 
 
 @pytest.fixture
 def history(controller: Controller) -> PointHistory[NodeCounts]:
-    """What the recorder keeps."""
+    """The recorder's history."""
     directory = controller.replica.config.controller.data_dir / "node-counts"
     return PointHistory(directory, NodeCounts, HOURS_PER_DAY)
 
@@ -62,7 +62,7 @@ async def test_absent_and_drifting_nodes_are_counted(
         )
     await controller.replica.nodes.catch_up()
     hour = int(time.time()) // 3600
-    await until(lambda: any(each[1:] == (1, 1) for each in history.read(ROOT, hour, hour + 2, 1)), "both numbers")
+    await until(lambda: any(sample[1:] == (1, 1) for sample in history.read(ROOT, hour, hour + 2, 1)), "both numbers")
 
 
 async def test_domain_reports_its_baseline_counts(

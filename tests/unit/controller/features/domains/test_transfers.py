@@ -8,32 +8,32 @@ import pytest
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
 class Tree:
-    """global-control above region-a-control above edge-zone-a1-control."""
+    """The chain global-control, region-a-control, edge-zone-a1-control."""
 
-    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = top, region, zone
+    def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
+        self.root, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture
-async def tree(federation: Federation) -> Tree:
-    top = await federation.start_root()
+async def tree(federation: UnlinkedFederation) -> Tree:
+    root = await federation.start_root()
     region = await federation.start_below(
-        top, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)
+        root, "region-a-control", "region-a", autonomy=authority_pb2.Autonomy(can_operate_isolated=True)
     )
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-    await top.receive_from(region)
-    return Tree(top, region, zone)
+    await root.receive_from(region)
+    return Tree(root, region, zone)
 
 
 def transfer(to: str, domain: str = "edge-zone-a1", **fields: object) -> domain_pb2.TransferAuthorityRequest:
@@ -118,17 +118,17 @@ async def test_release_found_after_a_restart_is_still_processed(tree: Tree) -> N
 
 async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
-    tree.top.scripted.up.add("region-a-control")
-    done = await tree.top.api.transfer_authority(transfer("global-control"), as_caller())
+    tree.root.scripted.up.add("region-a-control")
+    done = await tree.root.api.transfer_authority(transfer("global-control"), as_caller())
     assert done.receipt.controller == "region-a-control"
     assert tree.region.state.authority.records["edge-zone-a1"].next_master == "global-control"
 
 
 async def test_autonomy_does_not_allow_transferring_another_controllers_authority(tree: Tree) -> None:
-    await tree.top.api.transfer_authority(
+    await tree.root.api.transfer_authority(
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
-    await tree.region.receive_from(tree.top)
+    await tree.region.receive_from(tree.root)
     with pytest.raises(AuthorityError, match="requires the master-of-record of region-a"):
         await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
 
@@ -136,7 +136,7 @@ async def test_autonomy_does_not_allow_transferring_another_controllers_authorit
 async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     call = tree.region.api.transfer_authority
     with pytest.raises(WrongState, match="is the root"):
-        await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
+        await tree.root.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
     with pytest.raises(NotFound, match="no authority record"):
         await call(transfer("region-a-control", "nowhere"), as_caller())
     with pytest.raises(NotFound, match="has not been granted a key"):
@@ -144,7 +144,7 @@ async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     with pytest.raises(WrongState, match="already the master-of-record of edge-zone-a1"):
         await call(transfer("edge-zone-a1-control"), as_caller())
     with pytest.raises(InvalidWrite, match="neither region-a nor one of its ancestors"):
-        await tree.top.api.transfer_authority(transfer("edge-zone-a1-control", "region-a"), as_caller())
+        await tree.root.api.transfer_authority(transfer("edge-zone-a1-control", "region-a"), as_caller())
     with pytest.raises(EtagMismatch):
         await call(transfer("region-a-control", etag="other"), as_caller())
 
@@ -154,7 +154,7 @@ async def test_etag_changes_with_the_record_and_exists_for_the_root(tree: Tree) 
     assert list(before.term_path) == [1, 1, 1]
     await tree.region.api.transfer_authority(transfer("region-a-control", etag=before.etag), as_caller())
     assert (await authority_of(tree.region, "edge-zone-a1")).etag != before.etag
-    assert (await authority_of(tree.top, "global")).etag
+    assert (await authority_of(tree.root, "global")).etag
 
 
 async def test_retry_and_validate_only_write_nothing(tree: Tree) -> None:

@@ -33,31 +33,33 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
 from souverix.trust.renewal import sign, tpm_claim_digest, tpm_claim_message
 from souverix.v1 import domain_pb2, endorsement_pb2, enrollment_pb2, node_pb2
-from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling
-from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, proof_of
+from tests.unit.controller.enrollment_harness import DOMAIN, EnrollmentHarness, serve_enrollment
+from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, sign_challenge
 from tools.lab.channels import open_channel
 from tools.lab.federation import LocalFederation
 from tools.lab.swtpm import Swtpm
 
 
-async def refused(call: Any, words: str) -> grpc.StatusCode:
+async def expect_rpc_status(call: Any, words: str) -> grpc.StatusCode:
     with pytest.raises(grpc.aio.AioRpcError) as error:
         await call
     assert words in str(error.value.details())
     return error.value.code()
 
 
-class Site:
+class TpmSite:
     """The controller, and a relay through which machines link."""
 
-    def __init__(self, zone: Enrolling, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]) -> None:
+    def __init__(
+        self, zone: EnrollmentHarness, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]
+    ) -> None:
         self.zone, self.stub, self.state = zone, zone.stub, zone.replica.state
         self._stack, self._new_tpm = stack, new_tpm
         self._tls = zone.federation.certificates.client_tls(DOMAIN)
-        self.relay = ScriptedRelay(self, shown=self.by_hand(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
+        self.relay = ScriptedRelay(self, shown=self.issue_manually(Kind.RELAY, "relay-1"))  # type: ignore[arg-type]
         self.streams = itertools.count()
 
-    def by_hand(self, kind: Kind, name: str) -> Credentials:
+    def issue_manually(self, kind: Kind, name: str) -> Credentials:
         return TrustFiles.in_directory(self.zone.federation.certificates.leaf(DOMAIN, kind, name)).read()
 
     def channel_as(self, shown: Credentials) -> grpc.aio.Channel:
@@ -82,11 +84,11 @@ class Site:
         assert not await machine.link()
         return machine
 
-    async def in_files(self, node: str = "n1") -> Machine:
+    async def enroll_without_tpm(self, node: str = "n1") -> Machine:
         """Returns a machine that has enrolled without its TPM."""
         machine, key = await self.machine(node), new_tls_key()
         reply = await self.zone.enroll(await self.zone.token(node=node), node, key)
-        machine.own = machine.in_files = self.credentials(key, reply.issued)
+        machine.own = machine.enroll_without_tpm = self.credentials(key, reply.issued)
         return machine
 
     async def list(self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str) -> None:
@@ -99,7 +101,7 @@ class Site:
         spec = endorsement_pb2.TpmManufacturerSpec(certificates=machine.swtpm.manufacturer.root_pem.decode())
         await self._write(domain, "tpm-manufacturers/acme", TPM_MANUFACTURER, spec)
 
-    async def demand_hardware(self) -> None:
+    async def require_hardware_keys(self) -> None:
         await self._write(DOMAIN, f"domains/{DOMAIN}", DOMAIN_SPEC, domain_pb2.DomainSpec(requires_hardware_keys=True))
 
     async def _write(self, domain: str, subject: str, aspect: Any, body: Any, *, exists: bool = True) -> None:
@@ -120,10 +122,10 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def site_of(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[Site]:
-    async with enrolling(federation) as zone, contextlib.AsyncExitStack() as stack:
-        site = Site(zone, stack, new_tpm)
-        assert (await site.relay.greet()).HasField("welcome")
+async def run_tpm_site(federation: LocalFederation, new_tpm: Callable[..., Swtpm]) -> AsyncIterator[TpmSite]:
+    async with serve_enrollment(federation) as zone, contextlib.AsyncExitStack() as stack:
+        site = TpmSite(zone, stack, new_tpm)
+        assert (await site.relay.handshake()).HasField("welcome")
         yield site
 
 
@@ -133,10 +135,10 @@ class Machine:
     keys: NodeKeys
     own: Credentials
 
-    def __init__(self, site: Site, swtpm: Swtpm, node: str) -> None:
+    def __init__(self, site: TpmSite, swtpm: Swtpm, node: str) -> None:
         self.site, self.swtpm, self.node = site, swtpm, node
         self.agent_key, self.agent_instance_id = Ed25519Signer.generate(), uuid.uuid4().hex
-        self.in_files: Credentials | None = None
+        self.enroll_without_tpm: Credentials | None = None
         self.subject = tpm_enrollment_subject(swtpm.fingerprints[0])
         self.enrollment = f"domains/{DOMAIN}/{self.subject}"
         self.stream = 0
@@ -150,7 +152,7 @@ class Machine:
 
     async def copy_disk(self) -> Machine:
         copy = await self.site.machine(self.node)
-        copy.agent_key, copy.in_files, copy.own = self.agent_key, self.in_files, self.own
+        copy.agent_key, copy.enroll_without_tpm, copy.own = self.agent_key, self.enroll_without_tpm, self.own
         return copy
 
     async def claim(self, token: str = "") -> join_pb2.TpmClaim:
@@ -160,11 +162,11 @@ class Machine:
             secrets_key=self.keys.secrets.public.data,
             node=self.node,
             token=token,
-            certificate=to_der(self.in_files.leaf) if self.in_files else b"",
+            certificate=to_der(self.enroll_without_tpm.leaf) if self.enroll_without_tpm else b"",
             agent_instance_id=self.agent_instance_id,
         )
-        for each in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
-            claim.endorsement_keys.add(public=each.public.data, certificate=each.certificate)
+        for endorsement_key in await asyncio.to_thread(self.swtpm.tpm.endorsement_keys):
+            claim.endorsement_keys.add(public=endorsement_key.public.data, certificate=endorsement_key.certificate)
         return claim
 
     async def proof(self, claim: join_pb2.TpmClaim) -> join_pb2.EnrollByTpmRequest:
@@ -182,7 +184,9 @@ class Machine:
             activated=[tpm.activate(key, signer, c.blob, c.encrypted_seed) for key, c in pairs],
             tls_certification=tpm.certify(self.keys.tls.wrapped, signer, digest)._asdict(),
             secrets_certification=tpm.certify(self.keys.secrets.wrapped, signer, digest)._asdict(),
-            certificate_signature=sign_with_tls_key(self.in_files.key, message) if self.in_files else b"",
+            certificate_signature=sign_with_tls_key(self.enroll_without_tpm.key, message)
+            if self.enroll_without_tpm
+            else b"",
             agent_signature=self.agent_key.sign(message),
         )
 
@@ -198,24 +202,24 @@ class Machine:
         await self.site.stub.ApproveEnrollment(enrollment_pb2.ApproveEnrollmentRequest(name=self.enrollment))
 
     async def link(self, secrets_key: bytes = b"") -> str:
-        """Returns why it is refused. Empty: it is welcome."""
+        """Connects, and returns the rejection reason, or an empty string on success."""
         relay, self.stream = self.site.relay, next(self.site.streams)
         hello = nodelink_pb2.AgentHello(
             node=self.node, public_key=self.agent_key.public_key, source="s1", agent_instance_id=self.agent_instance_id
         )
         await relay.request(self.stream, hello=hello)
-        answer = await self.hear("challenge", "goodbye")
+        answer = await self.receive("challenge", "goodbye")
         if answer.HasField("challenge"):
             words = (answer.fence.controller, self.node, "s1", self.agent_instance_id)
-            proof = await asyncio.to_thread(proof_of, self.agent_key, self.own, words, answer.challenge.nonce)
+            proof = await asyncio.to_thread(sign_challenge, self.agent_key, self.own, words, answer.challenge.nonce)
             proof.encryption_key.public_key = secrets_key
             await relay.request(self.stream, proof=proof)
-            answer = await self.hear("welcome", "goodbye")
+            answer = await self.receive("welcome", "goodbye")
         return str(answer.goodbye.message)
 
-    async def hear(self, *kinds: str) -> Any:
+    async def receive(self, *kinds: str) -> Any:
         while True:
-            frame = (await self.site.relay.hear_node(self.stream)).response
+            frame = (await self.site.relay.receive_for_node(self.stream)).response
             if frame.WhichOneof("kind") in kinds:
                 return frame
 
@@ -237,4 +241,4 @@ class Machine:
         context = CheckContext(
             self.site.state, AttentionLimits(), DOMAIN, wall_clock_ms() + later_ms, count_nodes=lambda _: 0
         )
-        return [each.kind for each in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions]
+        return [condition.kind for condition in check_enrollment.evaluate(context, DOMAIN, self.subject).conditions]

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from controller.features.graph.traversal import find_neighborhood
 from controller.fleet.graph.vertices import Edge
-from tests.unit.controller.features.graph.graphs import both_ways, edge, outwards
+from tests.unit.controller.features.graph.graphs import both_ways, edge, outgoing_edges
 from tests.unit.controller.features.graph.random_graphs import EDGES
 
 
@@ -15,27 +15,27 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
     distances = {root: 0}
     for step in range(1, depth + 1):
         for vertex in [v for v, d in distances.items() if d == step - 1]:
-            for each in edges:
-                if each.start == vertex:
-                    distances.setdefault(each.end, step)
-                elif each.end == vertex and not directed:
-                    distances.setdefault(each.start, step)
+            for graph_edge in edges:
+                if graph_edge.start == vertex:
+                    distances.setdefault(graph_edge.end, step)
+                elif graph_edge.end == vertex and not directed:
+                    distances.setdefault(graph_edge.start, step)
     return distances
 
 
 @given(edges=EDGES, depth=st.integers(0, 6), directed=st.booleans())
 def test_traversal_matches_a_naive_search(edges: set[Edge], depth: int, directed: bool) -> None:
-    found = find_neighborhood("a", (outwards if directed else both_ways)(edges), depth)
+    found = find_neighborhood("a", (outgoing_edges if directed else both_ways)(edges), depth)
     expected = naive_distances(edges, "a", depth, directed=directed)
     assert dict(zip(found.vertices, found.distances, strict=True)) == expected
     assert found.vertices == sorted(expected, key=lambda v: (expected[v], v))
     inner = {v for v, d in expected.items() if d < depth}
-    told = [each for edges_ in found.edges for each in edges_]
-    assert len(told) == len(set(told))
-    assert set(told) == {e for e in edges if e.start in inner or (e.end in inner and not directed)}
+    listed_edges = [other_edge for edges_ in found.edges for other_edge in edges_]
+    assert len(listed_edges) == len(set(listed_edges))
+    assert set(listed_edges) == {e for e in edges if e.start in inner or (e.end in inner and not directed)}
     for place, edges_ in enumerate(found.edges):
-        for each in edges_:
-            assert place == max(found.vertices.index(each.start), found.vertices.index(each.end))
+        for graph_edge in edges_:
+            assert place == max(found.vertices.index(graph_edge.start), found.vertices.index(graph_edge.end))
     assert not found.truncated
 
 

@@ -15,14 +15,14 @@ from federation.writes import moves
 from federation.writes.placement import find_late_writes
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import NodeSpec
-from tests.federation_fixture import ROOT
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.moving_site import NODE, Site
+from tests.support.fakes.memory_controller import ROOT
+from tests.unit.federation.moving_site import NODE, MovingSite
 
 SPEC = NodeSpec(display_name="late")
 
 
-class RestoredSite(Site):
+class RestoredSite(MovingSite):
     """The region wrote two node specs. The restored root has recovered only the first."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class RestoredSite(Site):
         root.submit(lambda p: moves.close_writers(p, self.move, [region.name]))
         self._closing_batches = root.commits[-1].batches
         root.set_back(backup)
-        root.go_on_after(root.identity.incarnation)
+        root.continue_after_incarnation(root.identity.incarnation)
         root.write_policy(ROOT, "written after the restore")
         root.receive(region.name, region.commits[-2].batches[0])
         self.replica = mock.Mock(state=root.state, identity=root.identity)

@@ -19,11 +19,11 @@ from federation.events import codec
 from federation.events.aspects import INVENTORY, LOCAL_EVENT
 from federation.events.codec import ASPECTS
 from souverix.v1 import domain_pb2, history_pb2, node_pb2, observation_pb2, policy_pb2
-from tests.components import running_app
-from tests.examples import seeds
+from tests.support.builders.components import running_app
+from tests.support.examples import seeds
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
-from tests.unit.controller.single_controllers import refusal, report
+from tests.unit.controller.single_controllers import expect_rpc_error, write_report
 
 NODE = "nodes/n1"
 INFO = observation_pb2.EVENT_SEVERITY_INFO
@@ -31,7 +31,7 @@ ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
 
 async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
-    """All pages."""
+    """Returns the events from all pages."""
     request = node_pb2.ListEventsRequest(node="n1", kinds=["EVENT_KIND_RECORD"], **query)
     found: list[history_pb2.NodeEvent] = []
     while True:
@@ -62,7 +62,7 @@ async def test_event_from_a_newer_release_is_listed_as_unknown(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # field 1023
-    await report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
+    await write_report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
     newest = (await events(upgraded))[0]
     assert (newest.aspect, newest.resource) == ("unknown_state", NODE)
     assert newest.principal == "node:n1"
@@ -113,25 +113,25 @@ async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) 
     received = [e.receive_time.ToNanoseconds() for e in reports]
     wanted = [t for t in received if received[1] <= t < received[0]]
     assert [e.receive_time.ToNanoseconds() for e in within] == wanted
-    code, info, _ = await refusal(upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"])))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
+    error = await expect_rpc_error(upgraded.stub.ListEvents(node_pb2.ListEventsRequest(node="n1", aspects=["colour"])))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
 async def test_local_node_events_appear_only_in_history(upgraded: Controller) -> None:
     """They are listed, by severity if wanted, and touch neither the twin nor a read model."""
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
-        told = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
-        await report(upgraded, told, LOCAL_EVENT)
+        event = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
+        await write_report(upgraded, event, LOCAL_EVENT)
 
     assert upgraded.replica.nodes.freshness().pending == 0
     now = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     assert (now.etag, now.update_time) == (before.etag, before.update_time)
-    told_by_node = await events(upgraded, aspects=["local_event"])
-    assert [e.document["severity"] for e in told_by_node] == [
+    local_events = await events(upgraded, aspects=["local_event"])
+    assert [e.document["severity"] for e in local_events] == [
         "EVENT_SEVERITY_INFO", "EVENT_SEVERITY_ERROR", "EVENT_SEVERITY_INFO",
     ]  # fmt: skip
-    assert {e.status for e in told_by_node} == {history_pb2.EVENT_STATUS_UNSPECIFIED}
+    assert {e.status for e in local_events} == {history_pb2.EVENT_STATUS_UNSPECIFIED}
     severe = await events(upgraded, min_severity=ERROR)
     assert [e.aspect for e in severe].count("local_event") == 1
     assert len(severe) == len(await events(upgraded)) - 2
@@ -150,8 +150,8 @@ async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
 
 async def test_forged_page_token_is_rejected(upgraded: Controller) -> None:
     request = node_pb2.ListEventsRequest(node="n1", page_token="made-up")
-    code, info, _ = await refusal(upgraded.stub.ListEvents(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
+    error = await expect_rpc_error(upgraded.stub.ListEvents(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
 async def test_historical_node_can_be_read(root: Controller) -> None:
@@ -159,7 +159,7 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "1.0.0"
     await root.stub.CreatePolicy(policy)
-    await report(root, node_pb2.ActualState(components=running_app("1.0.0")))
+    await write_report(root, node_pb2.ActualState(components=running_app("1.0.0")))
     await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
@@ -168,7 +168,7 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
     change.policy.spec.components["app"].target_version = "2.0.0"
     await root.stub.UpdatePolicy(change)
     for number in range(5):
-        await report(root, node_pb2.ActualState(components=running_app(f"1.1.{number}")))
+        await write_report(root, node_pb2.ActualState(components=running_app(f"1.1.{number}")))
 
     request = node_pb2.GetNodeRequest(name=NODE, as_of_time=then)
     node = (await root.stub.GetNode(request)).node
@@ -185,23 +185,23 @@ async def test_historical_node_can_be_read(root: Controller) -> None:
 
 async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
-    code, _, _ = await refusal(upgraded.stub.GetNode(before))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(upgraded.stub.GetNode(before))
+    assert error.code is grpc.StatusCode.NOT_FOUND
     ahead = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=int(time.time()) + 3600))
-    code, info, _ = await refusal(upgraded.stub.GetNode(ahead))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
+    error = await expect_rpc_error(upgraded.stub.GetNode(ahead))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
     monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
-    code, info, _ = await refusal(upgraded.stub.GetNode(before))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    error = await expect_rpc_error(upgraded.stub.GetNode(before))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
 
 
 @seeds(1, thorough=3)
 async def test_historical_view_matches_the_state_replayed_to_that_commit(root: Controller, seed: int) -> None:
     """On a random history, records read back to a commit are those of the state folded up to it."""
-    made = RandomFleet(seed, nodes=5)
+    fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
-    replica.state = made.controller.replayed()
-    commits = made.controller.commits
+    replica.state = fleet.controller.replayed()
+    commits = fleet.controller.commits
 
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + 1]
@@ -209,11 +209,11 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
     replica.read_commits = read  # type: ignore[method-assign,assignment]
     remembered = []
     for _ in range(150):
-        made.step()
-        if made.chance.random() < 0.2:
-            now_ms = made.controller.now_ms
-            remembered.append((now_ms, _all_nodes(made.state, now_ms)))
-    replica.state = made.controller.replayed()
+        fleet.step()
+        if fleet.rng.random() < 0.2:
+            now_ms = fleet.controller.now_ms
+            remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
+    replica.state = fleet.controller.replayed()
 
     for now_ms, nodes in remembered:
         for subject, wanted in nodes.items():
@@ -226,9 +226,9 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
 @pytest.mark.parametrize("seed", range(2))
 async def test_historical_list_matches_the_list_at_that_time(root: Controller, seed: int) -> None:
     """On a random history, all nodes read back at once, by the log since, are those of the state folded up to then."""
-    made = RandomFleet(seed, nodes=5)
+    fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
-    commits = made.controller.commits
+    commits = fleet.controller.commits
 
     async def read(first: int, max_bytes: int) -> list[Any]:
         return commits[first : first + (1 if max_bytes == 1 else 7)]
@@ -236,11 +236,11 @@ async def test_historical_list_matches_the_list_at_that_time(root: Controller, s
     replica.read_commits = read  # type: ignore[method-assign,assignment]
     remembered = []
     for _ in range(100):
-        made.step()
-        if made.chance.random() < 0.1:
-            now_ms = made.controller.now_ms
-            remembered.append((now_ms, _all_nodes(made.state, now_ms)))
-    replica.state = made.controller.replayed()
+        fleet.step()
+        if fleet.rng.random() < 0.1:
+            now_ms = fleet.controller.now_ms
+            remembered.append((now_ms, _all_nodes(fleet.state, now_ms)))
+    replica.state = fleet.controller.replayed()
 
     subjects = [s for s in replica.state.domains_of_subject if s.startswith("nodes/")]
     for now_ms, wanted in remembered:
@@ -287,14 +287,14 @@ async def test_historical_list_that_is_too_large_or_too_old_is_rejected(
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
     assert not (await upgraded.stub.ListNodes(request)).nodes
     monkeypatch.setattr(node_past, "MAX_PREFETCH_BYTES", 1)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
     monkeypatch.setattr(node_past, "MAX_HISTORICAL_NODES", 0)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
-    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
     request.as_of_time.FromSeconds(int(time.time()) + 3600)
-    code, info, _ = await refusal(upgraded.stub.ListNodes(request))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
+    error = await expect_rpc_error(upgraded.stub.ListNodes(request))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
 
 
 def _all_nodes(state: Any, now_ms: int) -> dict[str, node_pb2.Node]:
@@ -313,7 +313,7 @@ async def test_update_history_starts_at_factory_delivery(root: Controller) -> No
 
     async def tell(program: str, event_type: str, **values: str) -> None:
         event = observation_pb2.LocalEvent(program=program, type=event_type, values=values)
-        await report(root, event, LOCAL_EVENT)
+        await write_report(root, event, LOCAL_EVENT)
 
     gateway = {"component": "gateway", "previous_version": "1.9"}
     await tell("souverix-node", "component_updated", version="2.0", state="SUCCEEDED", **gateway)
@@ -321,10 +321,10 @@ async def test_update_history_starts_at_factory_delivery(root: Controller) -> No
     await tell("souverix-node", "component_updated", version="1.9", state="SUCCEEDED", **gateway)
     await tell("cron", "firmware_updated", version="6.6")
     await tell("souverix-node", "firmware_updated", version="1.1", previous_version="1.0")
-    await report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
+    await write_report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
     history = reply.node.supply_chain.update_history
-    assert [(each.component, each.previous_version, each.version) for each in history] == [
+    assert [(entry.component, entry.previous_version, entry.version) for entry in history] == [
         ("", "", "1.0"),
         ("gateway", "1.9", "2.0"),
         ("", "1.0", "1.1"),

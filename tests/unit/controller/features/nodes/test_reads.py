@@ -9,9 +9,9 @@ from google.protobuf.json_format import MessageToDict
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, observation_pb2, reconnect_pb2, supply_chain_pb2
-from tests.components import running_app
+from tests.support.builders.components import running_app
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import expect_rpc_error
 
 
 async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest) -> None:
@@ -20,7 +20,7 @@ async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest)
 
 
 async def report(root: Controller, node: str, aspect: Aspect, body: object) -> None:
-    """What the node link writes of a node."""
+    """Writes a node's record, as the node link would."""
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", aspect, body, principal=f"node:{node}")
     )
@@ -55,8 +55,8 @@ async def test_token_from_another_query_is_rejected(root: Controller) -> None:
         node_pb2.ListNodesRequest(filter="tags:x", page_token=reply.next_page_token),
         node_pb2.ListNodesRequest(page_token="made-up"),
     ):
-        code, info, _ = await refusal(root.stub.ListNodes(request))
-        assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
+        error = await expect_rpc_error(root.stub.ListNodes(request))
+        assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
 async def test_all_filters_must_match(root: Controller) -> None:
@@ -92,8 +92,8 @@ async def test_hardware_is_found_by_serial_and_by_batch(root: Controller) -> Non
     assert await ids(root, filter="hardware.serial != S-1") == ["b", "c", "virtual"]
     assert await ids(root, filter="hardware.batch_id = B-1") == ["a", "b"]
     for query in ({"filter": "hardware.serial > S"}, {"order_by": "hardware.serial"}):
-        code, _, _ = await refusal(ids(root, **query))
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
+        error = await expect_rpc_error(ids(root, **query))
+        assert error.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_subtree_is_included_on_request(root: Controller) -> None:
@@ -111,10 +111,10 @@ async def test_subtree_is_included_on_request(root: Controller) -> None:
 
 
 async def test_negative_page_size_and_unknown_domain_are_rejected(root: Controller) -> None:
-    code, info, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
-    assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
-    code, _, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
-    assert code is grpc.StatusCode.NOT_FOUND
+    error = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
+    assert (error.code, error.info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
+    error = await expect_rpc_error(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
+    assert error.code is grpc.StatusCode.NOT_FOUND
 
 
 async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller) -> None:
@@ -164,8 +164,8 @@ async def test_missing_blob_returns_not_found(root: Controller) -> None:
         ("sha256:zz", grpc.StatusCode.INVALID_ARGUMENT),
     ):
         stream = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
-        code, _, _ = await refusal(stream.read())
-        assert code is wanted
+        error = await expect_rpc_error(stream.read())
+        assert error.code is wanted
 
 
 async def test_read_mask_of_a_list_applies_to_each_node(root: Controller) -> None:

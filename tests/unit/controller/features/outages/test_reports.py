@@ -16,8 +16,8 @@ from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
-from tests.memory_channel import MemoryLink
-from tests.unit.controller.linked_federation import tree_in
+from tests.support.fakes.memory_channel import MemoryLink
+from tests.unit.controller.linked_federation import run_controller_tree
 from tests.unit.controller.neighbours import Neighbours, request_for
 from tools.lab.waiting import until
 
@@ -53,19 +53,19 @@ class Fleet(Neighbours):
         return await self.as_root(at, "ExplainOutage", **{"name": NAME, **fields})
 
     async def by_outage(self, at: str) -> list[set[str]]:
-        """Returns what was `decided` in each outage."""
+        """Returns the `decided_resources` of each outage."""
         outages = (await self.as_root(at, "ListOutages", name=NAME)).outages
-        return [decided(await self.report(at, time=o.start_time.ToJsonString())) for o in outages]
+        return [decided_resources(await self.report(at, time=o.start_time.ToJsonString())) for o in outages]
 
 
-def decided(report: Any) -> set[str]:
-    """Returns the ids of the resources; those decided above the link with "^"."""
+def decided_resources(report: Any) -> set[str]:
+    """Returns the resource IDs. Those that were decided upstream of the link are marked with "^"."""
     return {"^" * d.upstream + d.entry.record.resource.rpartition("/")[2] for d in report.decisions}
 
 
 @pytest.fixture
 async def fleet(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Fleet]:
-    async with tree_in(tmp_path) as tree:
+    async with run_controller_tree(tmp_path) as tree:
         tree.add("global")
         link = MemoryLink(tree.add("region", "global").address)
         tree.add(ZONE, "region", dial=link.address, sync=getattr(request, "param", None))
@@ -107,28 +107,28 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         command = {"targets": {"nodes": ["n1"]}, "action": {"ping": {}}}
         issued = (await fleet.as_root("region", "IssueCommand", **command)).command
         report = await fleet.report("region")
-        assert decided(report) == {"^n1", f"^{issued.id}"}
+        assert decided_resources(report) == {"^n1", f"^{issued.id}"}
         assert "changes made at zone-a-control or on its side of the link may be missing" in report.gaps[0]
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
     for at in ENDS:
         report = await fleet.report(at)
-        assert decided(report) == {"n1", "^n1", f"^{issued.id}"}
+        assert decided_resources(report) == {"n1", "^n1", f"^{issued.id}"}
         assert {
-            (each.upstream, each.entry.record.principal, change.old_value, change.new_value)
-            for each in report.decisions
-            for change in each.entry.record.changes
+            (decision.upstream, decision.entry.record.principal, change.old_value, change.new_value)
+            for decision in report.decisions
+            for change in decision.entry.record.changes
             if change.field.endswith("target_version")
         } == {(False, "user:root", "1", "2"), (True, "user:root", "1", "3")}
         after = report.consequences
-        assert [each.state for each in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
-        assert [each.name for each in after.undelivered_commands] == [issued.name]
+        assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_OPEN]
+        assert [undelivered.name for undelivered in after.undelivered_commands] == [issued.name]
         assert not after.unconfirmed_resources
     await fleet.change(ZONE, "4")
     await fleet.as_root(ZONE, "CancelCommand", name=issued.name)
     await fleet.wait(1)
     after = (await fleet.report(ZONE)).consequences
-    assert [each.state for each in after.conflicts] == [conflict_pb2.CONFLICT_STATE_RESOLVED]
+    assert [conflict.state for conflict in after.conflicts] == [conflict_pb2.CONFLICT_STATE_RESOLVED]
     assert not after.undelivered_commands
     async with fleet.outage():
         assert not (await fleet.report(ZONE)).consequences.conflicts
@@ -156,12 +156,12 @@ async def test_stopped_controller_learns_of_the_outage_from_its_peer(fleet: Flee
     await fleet.wait(15)
     await fleet.tree["region"].start()
     fleet.tree["region"].links.dial_now()
-    await until(lambda: fleet.tree["region"].knows("global", "top"))
+    await until(lambda: fleet.tree["region"].has_policy("global", "top"))
     await fleet.heal()
     await fleet.wait(3)
     for at in (*ENDS, "global"):
         assert await fleet.by_outage(at) == [{"alone", "^top"}]
-    assert "^top" in decided(await fleet.report(ZONE, name="domains/region"))
+    assert "^top" in decided_resources(await fleet.report(ZONE, name="domains/region"))
 
 
 @pytest.mark.parametrize("fleet", [SyncSection("periodic", 20.0)], indirect=True)
@@ -181,7 +181,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     await fleet.decide(ZONE, "carried")
     export = controller_pb2.ExportBundleRequest(audience="region-control")
     replies = (await fleet.call("root", ZONE, "ExportBundle", export)).replies
-    bundle = controller_pb2.ImportBundleRequest(data=b"".join(each.data for each in replies))
+    bundle = controller_pb2.ImportBundleRequest(data=b"".join(reply.data for reply in replies))
     await fleet.decide(ZONE, "left")
     assert not (await fleet.call("root", "region", "ImportBundle", bundle)).refusal
     await fleet.wait(2)
@@ -190,7 +190,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     await fleet.wait(12)
     for at in ("region", "global"):
         report = await fleet.report(at)
-        assert decided(report) & {"carried", "left"} == {"carried"}
+        assert decided_resources(report) & {"carried", "left"} == {"carried"}
         assert "is between syncs" in report.gaps[0]
 
 
@@ -204,7 +204,7 @@ async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitte
     for at in ENDS:
         request = request_for("ExplainOutage", {"name": NAME})
         (report,) = (await fleet.call("olga", at, "ExplainOutage", request)).replies
-        assert decided(report) == {"^n1"}
+        assert decided_resources(report) == {"^n1"}
         assert "inherited changes from global, region are not shown" in report.gaps[0]
         request.page_token = encode_token(query_digest(request), "1/99/x")
         assert "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
@@ -226,7 +226,7 @@ async def test_pages_are_bound_to_their_outage_and_limits_are_reported(
         while token := pages[-1].next_page_token:
             pages.append(await fleet.report(ZONE, page_size=1, page_token=token))
     assert len(pages) == 6
-    assert [each for page in pages for each in page.decisions] == list(whole.decisions)
+    assert [decision for page in pages for decision in page.decisions] == list(whole.decisions)
 
     monkeypatch.setattr(history, "MAX_COMMITS_READ", 2)
     listed = await fleet.as_root(ZONE, "ListOutages", name=NAME)
@@ -250,22 +250,22 @@ async def test_both_sides_list_upstream_tokens_and_rules(fleet: Fleet) -> None:
         key = Key(ZONE, "join-tokens/t", JOIN_TOKEN)
         token = JOIN_TOKEN.message(spec={"node": "n9"})
         await fleet.tree["region"].submit(lambda p: p.write(*key, token, principal="user:root"))
-    assert decided(await fleet.report("region")) == {"^supply-policy"}
-    assert decided(await fleet.report(ZONE)) == {"^region", "^t"}
+    assert decided_resources(await fleet.report("region")) == {"^supply-policy"}
+    assert decided_resources(await fleet.report(ZONE)) == {"^region", "^t"}
 
 
 async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fleet) -> None:
-    top, region = fleet.tree["global"], fleet.tree["region"]
+    root, region = fleet.tree["global"], fleet.tree["region"]
     async with fleet.outage():
         await region.stop()
         await fleet.decide("global", "late")
-        await top.stop()
+        await root.stop()
         await region.start()
-    await top.start()
+    await root.start()
     region.links.dial_now()
-    await until(lambda: fleet.tree[ZONE].knows("global", "late"))
+    await until(lambda: fleet.tree[ZONE].has_policy("global", "late"))
     await fleet.wait(5)
     for at in ENDS:
         report = await fleet.report(at)
-        assert not decided(report)
+        assert not decided_resources(report)
         assert "events that global-control wrote during the outage arrived after it" in "".join(report.gaps)

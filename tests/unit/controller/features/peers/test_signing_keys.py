@@ -19,32 +19,32 @@ from federation.writes.receive import ReceiveResult
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
 from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"
 
 
 @pytest.fixture
-async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
-    async with federation_in(tmp_path) as federation:
+async def federation(tmp_path: Path) -> AsyncIterator[UnlinkedFederation]:
+    async with run_unlinked_federation(tmp_path) as federation:
         yield federation
 
 
 class Tree:
-    """global-control above region-a-control above edge-zone-a1-control."""
+    """The chain global-control, region-a-control, edge-zone-a1-control."""
 
-    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
-        self.top, self.region, self.zone = top, region, zone
+    def __init__(self, root: Controller, region: Controller, zone: Controller) -> None:
+        self.root, self.region, self.zone = root, region, zone
 
 
 @pytest.fixture
-async def tree(federation: Federation) -> Tree:
-    top = await federation.start_root()
-    region = await federation.start_below(top, "region-a-control", "region-a")
+async def tree(federation: UnlinkedFederation) -> Tree:
+    root = await federation.start_root()
+    region = await federation.start_below(root, "region-a-control", "region-a")
     zone = await federation.start_below(region, ZONE_CONTROL, ZONE)
-    await top.receive_from(region)
-    return Tree(top, region, zone)
+    await root.receive_from(region)
+    return Tree(root, region, zone)
 
 
 def revoke_request(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
@@ -102,7 +102,7 @@ async def test_only_the_parents_master_of_record_can_revoke(tree: Tree) -> None:
 
 
 async def test_zone_cannot_forward_a_revocation_or_grant_to_its_parent(tree: Tree) -> None:
-    """Whatever user it names: its word counts in its own subtree."""
+    """A zone is trusted only within its own subtree, regardless of the user that it names."""
     forged = Caller("user:admin", f"controller:{ZONE_CONTROL}", 5.0, (ZONE_CONTROL,))
     method = "/souverix.v1.SigningKeyService"
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
@@ -128,11 +128,11 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
         await tree.region.api.grant_signing_key(request, as_caller())
 
 
-# What is held.
+# Unapplied batches.
 
 
 def zone_batch(tree: Tree, signer: Ed25519Signer) -> event_pb2.EventBatch:
-    """The first event of the zone's state lane, under a key of choice."""
+    """Returns the first event of the zone's state lane, signed with the given key."""
     stream = StreamId(ZONE, Origin(ZONE_CONTROL, "1"), Lane.STATE)
     event = event_pb2.Event(
         hlc=1, subject="nodes/n1", node_spec=node_pb2.NodeSpec(display_name="held")
@@ -145,7 +145,7 @@ def zone_batch(tree: Tree, signer: Ed25519Signer) -> event_pb2.EventBatch:
     )
 
 
-async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
+async def list_unapplied_batches(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
     reply = await controller.api.list_unapplied_batches(
         controller_pb2.ListUnappliedBatchesRequest(domain=ZONE), as_caller()
     )
@@ -155,7 +155,7 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
 async def test_pending_batch_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     batch = zone_batch(tree, Ed25519Signer.generate())
     assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, batch)) is ReceiveResult.ACCEPTED
-    [shown] = await held(tree.region)
+    [shown] = await list_unapplied_batches(tree.region)
     assert (shown.state, shown.reason) == (controller_pb2.BATCH_STATE_PENDING, "KEY_UNKNOWN")
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
     assert shown.size_bytes > 0
@@ -168,7 +168,7 @@ async def test_pending_batch_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     )
 
     assert reply.receipt.domain
-    assert await held(tree.region) == []
+    assert await list_unapplied_batches(tree.region) == []
     assert "nodes/n1" in set(tree.region.state.iter_subjects(ZONE, "nodes"))
     [audited] = tree.region.audited("souverix.v1.ControllerService/DecideUnappliedBatch")
     assert audited.principal
@@ -179,7 +179,7 @@ async def test_rejected_batch_is_listed_until_discarded(tree: Tree) -> None:
     batch.signature.value = bytes(64)
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, batch))
     assert receipt is ReceiveResult.QUARANTINED
-    [shown] = await held(tree.region)
+    [shown] = await list_unapplied_batches(tree.region)
     assert (shown.state, shown.peer) == (controller_pb2.BATCH_STATE_REJECTED, ZONE_CONTROL)
     request = controller_pb2.DecideUnappliedBatchRequest(name=shown.name, reason="forged")
     for decision, error in ((0, InvalidWrite), (controller_pb2.BATCH_DECISION_ACCEPT, WrongState)):
@@ -190,7 +190,7 @@ async def test_rejected_batch_is_listed_until_discarded(tree: Tree) -> None:
     request.decision = controller_pb2.BATCH_DECISION_DISCARD
     await tree.region.api.decide_unapplied_batch(request, as_caller())
 
-    assert await held(tree.region) == []
+    assert await list_unapplied_batches(tree.region) == []
 
 
 @pytest.mark.parametrize(

@@ -9,26 +9,26 @@ from dataclasses import replace
 import pytest
 
 from controller.features.rollouts.budget import Account, Ledger, allocate_slots, divide_fairly
-from tests.examples import seeds
+from tests.support.examples import seeds
 
 #: Random runs. A run that exceeds the budget is found in about one of ten, if the rules allow it.
 RUNS = 300
 STEPS = 600
 
 
-class Site:
+class SimulatedController:
     """A controller in the simulated tree."""
 
-    def __init__(self, name: str, above: Site | None, budget: int = 0) -> None:
+    def __init__(self, name: str, above: SimulatedController | None, budget: int = 0) -> None:
         self.name = name
         self.above = above
-        self.below: list[Site] = []
+        self.below: list[SimulatedController] = []
         if above is not None:
             above.below.append(self)
         self.incarnation = 1
         self.ledger = Ledger(budget)
         self.used = 0
-        #: The last that was heard of each holder below.
+        #: The last reported demand of each downstream holder.
         self.needed: dict[str, int] = {}
         self.missing = 0
 
@@ -37,34 +37,34 @@ class Site:
         return f"{self.name}/{self.incarnation}"
 
 
-def continue_empty(site: Site) -> None:
-    """What a controller does after its log was restored from an earlier copy."""
+def continue_empty(site: SimulatedController) -> None:
+    """Continues as a controller does after its log has been restored from a backup."""
     site.incarnation += 1
     site.ledger = Ledger()
 
 
-def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
+def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None]) -> bool:
     """Runs a tree with bad links and restored logs. Returns whether too many nodes were ever in an update."""
-    chance = random.Random(seed)
-    budget = chance.randint(1, 12)
-    root = Site("global", None, budget)
-    regions = [Site(f"region-{number}", root) for number in range(2)]
-    zones = [Site(f"zone-{number}", regions[number % 2]) for number in range(5)]
+    rng = random.Random(seed)
+    budget = rng.randint(1, 12)
+    root = SimulatedController("global", None, budget)
+    regions = [SimulatedController(f"region-{number}", root) for number in range(2)]
+    zones = [SimulatedController(f"zone-{number}", regions[number % 2]) for number in range(5)]
     sites = [root, *regions, *zones]
     updating = dict.fromkeys((zone.name for zone in zones), 0)
     copies: dict[str, tuple[Ledger, int]] = {}
     messages: list[Callable[[], None]] = []
     for _ in range(STEPS):
-        site, what = chance.choice(sites), chance.random()
+        site, what = rng.choice(sites), rng.random()
         if what < 0.5:
-            wanted = chance.randint(0, 4) if site in zones else 0
+            wanted = rng.randint(0, 4) if site in zones else 0
             settled = allocate_slots(site.ledger, site.used, wanted, site.needed)
             site.ledger, site.missing = settled.ledger, settled.needed
-            began = chance.randint(0, settled.available)
+            began = rng.randint(0, settled.available)
             site.used += began
             if site in zones:
                 updating[site.name] += began
-            messages += told_by(site)
+            messages += ledger_deliveries(site)
         elif what < 0.75 and site in zones and site.used and updating[site.name]:
             site.used -= 1
             updating[site.name] -= 1
@@ -73,38 +73,38 @@ def is_exceeded(seed: int, after_restore: Callable[[Site], None]) -> bool:
         elif what < 0.82 and site.name in copies:
             site.ledger, site.used = copies[site.name]
             after_restore(site)
-        for _ in range(chance.randint(0, 3)):
+        for _ in range(rng.randint(0, 3)):
             if messages:
-                message = chance.choice(messages)
-                if chance.random() < 0.5:  # Otherwise, it arrives once more.
+                message = rng.choice(messages)
+                if rng.random() < 0.5:  # Otherwise, it arrives once more.
                     messages.remove(message)
-                if chance.random() < 0.7:
+                if rng.random() < 0.7:
                     message()
         if sum(updating.values()) > budget:
             return True
     return False
 
 
-def told_by(site: Site) -> list[Callable[[], None]]:
-    """What the neighbours read of a controller's present ledger, whenever it arrives."""
+def ledger_deliveries(site: SimulatedController) -> list[Callable[[], None]]:
+    """Returns callbacks that deliver a controller's current ledger to its neighbours at any later time."""
     ledger, holder, missing = site.ledger, site.holder, site.missing
 
-    def to_below(below: Site) -> None:
+    def to_below(below: SimulatedController) -> None:
         granted = ledger.downstream.get(below.holder, Account()).granted
         known = below.ledger.upstream.get(holder, Account())
         heard = known._replace(granted=max(known.granted, granted))
         below.ledger = replace(below.ledger, upstream={**below.ledger.upstream, holder: heard})
 
-    def to_above(above: Site) -> None:
+    def to_above(above: SimulatedController) -> None:
         returned = ledger.upstream.get(above.holder, Account()).returned
         known = above.ledger.downstream.get(holder, Account())
         heard = known._replace(returned=max(known.returned, returned))
         above.ledger = replace(above.ledger, downstream={**above.ledger.downstream, holder: heard})
         above.needed[holder] = missing
 
-    told: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
+    deliveries: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
     above = site.above
-    return told if above is None else [*told, lambda: to_above(above)]
+    return deliveries if above is None else [*deliveries, lambda: to_above(above)]
 
 
 @seeds(40, thorough=RUNS)

@@ -18,7 +18,7 @@ from souverix.trust.certificates import compute_certificate_key_hash, find_issue
 from souverix.trust.keys import new_tls_key
 from souverix.trust.root_ca_rotation import find_reachable_roots, sign_rotation
 from souverix.v1.rotation_pb2 import NewRoot
-from tests.certificates import authority_below
+from tests.support.builders.certificates import create_child_ca
 
 NOW = datetime.now(UTC)
 ACTIONS = [*RotationStep, "authority", "stolen authority", "root", "stolen root", "sign"]
@@ -33,17 +33,17 @@ class RootDomain:
 
     def __init__(self) -> None:
         self.roots = [a_root()]
-        first = to_der(authority_below(self.roots[0], "global", NOW).certificate)
+        first = to_der(create_child_ca(self.roots[0], "global", NOW).certificate)
         self.trust = DomainTrust.parse(CertificateAuthority(domain="global", certificates=[first]))
 
     def do(self, action: RotationStep | str) -> None:
         trust, stolen_ms = self.trust, 1 if str(action).startswith("stolen") else None
         present = trust.roots or (self.roots[0].certificate,)
-        signer = next(each for each in self.roots[::-1] if each.certificate in present)
+        signer = next(authority for authority in self.roots[::-1] if authority.certificate in present)
         if isinstance(action, RotationStep):
             record = phases.apply_step(trust, action, 2)
         elif action == "sign":
-            record = phases.add_signed_ca(trust, authority_below(signer, "global", NOW).certificate)
+            record = phases.add_signed_ca(trust, create_child_ca(signer, "global", NOW).certificate)
         elif action.endswith("authority"):
             record = phases.start_ca_rotation(trust, "id", 2, stolen_ms)
         else:
@@ -84,7 +84,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_rotation() -
     before = domain.trust.certificates
     for action in ("root", RotationStep.SWITCH, RotationStep.ROLL_BACK, RotationStep.FINISH):
         domain.do(action)
-    old, new = (each.certificate for each in domain.roots)
+    old, new = (root.certificate for root in domain.roots)
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
     assert (trust.certificates, trust.roots, list(trust.record.rotations)) == (before, (old,), [])

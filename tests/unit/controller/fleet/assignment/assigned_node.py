@@ -30,7 +30,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
-from tests.federation_fixture import ROOT, root_controller
+from tests.support.fakes.memory_controller import ROOT, root_controller
 from tools.lab.policies import write_policy
 
 NODE, USER = "nodes/n1", "user:test"
@@ -42,11 +42,11 @@ def name_of(policy: str, owner: str = ROOT) -> str:
     return f"domains/{owner}/policies/{policy}"
 
 
-def spec(version: str = "", **configuration: Any) -> node_pb2.ComponentSpec:
+def component_spec(version: str = "", **configuration: Any) -> node_pb2.ComponentSpec:
     return node_pb2.ComponentSpec(target_version=version, configuration=configuration or None)
 
 
-class Site:
+class AssignmentHarness:
     """A root with the zones "a" and "b". Drift correction is off, and the default policy is "base"."""
 
     def __init__(self) -> None:
@@ -146,18 +146,18 @@ class Site:
         """Reports what the node runs, and follows its steps."""
         actual = node_pb2.ActualState(runtime={"health": health}, report_time=timestamp(self.root.now_ms))
         assigned = self.node.effective.desired.components
-        for name, each in components.items():
+        for name, component in components.items():
             state = actual.components.add(
-                name=name, version=each.target_version, health=health, version_was_declared=declared
+                name=name, version=component.target_version, health=health, version_was_declared=declared
             )
-            if each.HasField("configuration"):
-                state.config_hash = compute_configuration_hash(each.configuration)
+            if component.HasField("configuration"):
+                state.config_hash = compute_configuration_hash(component.configuration)
                 state.configuration_was_declared = declared
             if name in assigned:
                 # Like the agent, keep reporting a spec as applied after the component has drifted from it.
                 digest = compute_spec_digest(assigned[name])
                 applied = self.node.report.get_component_state(name).applied_spec_digest
-                if each == assigned[name] or applied == digest:
+                if component == assigned[name] or applied == digest:
                     state.applied_spec_digest = digest
             if fell_back:
                 attempt = self.sent().terms.attempt
@@ -170,7 +170,7 @@ class Site:
 
     def delivered(self) -> dict[str, node_pb2.ComponentSpec]:
         parts = self.sent().components.items()
-        return {name: spec(e.target_version, **MessageToDict(e.document)) for name, e in parts}
+        return {name: component_spec(e.target_version, **MessageToDict(e.document)) for name, e in parts}
 
     # Steps.
 
@@ -206,12 +206,12 @@ class Site:
         return NodePolicyStatuses.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
 
 
-V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))
+V1, V2, V3 = ({"sip": component_spec(version)} for version in ("1.0", "2.0", "3.0"))
 
 
-def running(components: dict[str, node_pb2.ComponentSpec] = V1) -> Site:
+def site_on_stable_revision(components: dict[str, node_pb2.ComponentSpec] = V1) -> AssignmentHarness:
     """Returns a site whose node runs the stable revision of "base"."""
-    site = Site()
+    site = AssignmentHarness()
     site.edit(components)
     site.promote()
     site.join()
@@ -219,9 +219,9 @@ def running(components: dict[str, node_pb2.ComponentSpec] = V1) -> Site:
     return site
 
 
-def updating() -> Site:
+def site_during_update() -> AssignmentHarness:
     """Returns a site whose node has just started a step from `V1` to `V2`."""
-    site = running()
+    site = site_on_stable_revision()
     site.edit(V2)
     assert site.step() is StartResult.TOOK_SLOT
     return site

@@ -41,7 +41,7 @@ def report(
     health: node_pb2.RuntimeHealth = OK,
     update: node_pb2.UpdateState = node_pb2.UPDATE_STATE_UNSPECIFIED,
 ) -> node_pb2.ActualState:
-    """What the node reports at a time after the step began."""
+    """Returns the node's report at a given time after the step started."""
     state = node_pb2.ActualState(
         components=[{"name": "gateway", "version": version}],
         report_time=timestamp(BEGAN_MS + after_ms),
@@ -53,7 +53,7 @@ def report(
     return state
 
 
-def seen(
+def observe_report(
     step: assignment_pb2.Step, report: node_pb2.ActualState, after_ms: int = 1000, *, is_live: bool = True
 ) -> StepObservation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
@@ -61,7 +61,7 @@ def seen(
 
 
 @pytest.mark.parametrize(
-    ("told", "expected"),
+    ("actual_state", "expected"),
     [
         (report(10), StepObservation.TARGET_RUNNING),
         (report(-10), None),
@@ -84,27 +84,27 @@ def seen(
     ],
 )
 def test_only_the_measured_target_and_health_are_evidence(
-    told: node_pb2.ActualState, expected: StepObservation | None
+    actual_state: node_pb2.ActualState, expected: StepObservation | None
 ) -> None:
-    assert seen(step(), told) is expected
+    assert observe_report(step(), actual_state) is expected
 
 
 def test_previously_degraded_node_may_stay_degraded() -> None:
-    assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
 
 
 def test_soak_starts_when_the_node_reports_the_target() -> None:
     soaking = step(StepPhase.SOAKING, since_ms=50_000)
-    assert seen(soaking, report(50_000), SOAK_MS) is None
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
+    assert observe_report(soaking, report(50_000), SOAK_MS) is None
+    assert observe_report(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
+    assert observe_report(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
 def test_connected_node_already_at_the_target_need_not_report_again() -> None:
-    assert seen(step(), report(-10), REACTION_MS - 1) is None
-    assert seen(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
-    assert seen(step(), report(-10), REACTION_MS, is_live=False) is None
-    assert seen(step(), report(-10, version="1.0"), REACTION_MS) is None
+    assert observe_report(step(), report(-10), REACTION_MS - 1) is None
+    assert observe_report(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(), report(-10), REACTION_MS, is_live=False) is None
+    assert observe_report(step(), report(-10, version="1.0"), REACTION_MS) is None
 
 
 def test_reconnected_node_gets_time_to_report() -> None:
@@ -115,40 +115,40 @@ def test_reconnected_node_gets_time_to_report() -> None:
 
 def test_earlier_failed_update_to_the_same_target_is_ignored() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    assert seen(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
 
 
 def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
-    away = seen(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
-    unchanged = seen(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
+    away = observe_report(step(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
+    unchanged = observe_report(step(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
     assert (away, unchanged) == (StepObservation.OVERDUE, StepObservation.OVERDUE)
 
 
 def test_update_is_matched_by_step_even_if_the_node_clock_jumps_back() -> None:
-    told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    told.components[0].updates[0].attempt = step().id
-    assert seen(step(), told) is StepObservation.FELL_BACK
+    actual_state = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    actual_state.components[0].updates[0].attempt = step().id
+    assert observe_report(step(), actual_state) is StepObservation.FELL_BACK
     later = report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     later.components[0].updates[0].attempt = "another"
-    assert seen(step(), later) is None
+    assert observe_report(step(), later) is None
 
 
 def test_update_is_not_complete_while_the_agent_is_soaking_it() -> None:
     watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
-    assert seen(step(), watching) is StepObservation.TARGET_RUNNING
-    assert seen(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
+    assert observe_report(step(), watching) is StepObservation.TARGET_RUNNING
+    assert observe_report(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
 
 
 def test_failed_component_fails_the_step_once_all_have_rolled_back() -> None:
-    both, told = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
+    both, actual_state = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     both.components.add(name="db", version="2.1")
-    of_db = told.components.add(name="db").updates.add(version="2.1", attempt=both.id)
+    of_db = actual_state.components.add(name="db").updates.add(version="2.1", attempt=both.id)
     of_db.state = node_pb2.UPDATE_STATE_ROLLING_BACK
-    assert seen(both, told) is None
+    assert observe_report(both, actual_state) is None
     of_db.state = node_pb2.UPDATE_STATE_ROLLED_BACK
-    assert seen(both, told) is StepObservation.FELL_BACK
+    assert observe_report(both, actual_state) is StepObservation.FELL_BACK
 
 
 def test_previously_failed_node_must_recover() -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
-    assert seen(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY
+    assert observe_report(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY

@@ -19,14 +19,14 @@ from controller.fleet.attestation.statement import Measurements, format_digest
 from controller.fleet.attestation.states import AttestationEvidence
 from souverix.trust.agent_proofs import NOT_INSPECTED, extend_register
 from souverix.v1 import node_pb2
-from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
+from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, build_expectation, register_value
 
-PINNED = expected("agent.program", "configuration", "files")
+PINNED = build_expectation("agent.program", "configuration", "files")
 GATEWAY, BESIDE = "/opt/gateway", "/etc/beside"
 
 
 class Host(NamedTuple):
-    """What a node measures. Files, the agent's program and the configuration are numbers."""
+    """A node's measurements. Numbers represent files, the agent's program and the configuration."""
 
     gateway: int = 1
     beside: int = 1
@@ -35,11 +35,11 @@ class Host(NamedTuple):
     #: The configuration digest of a second component. Empty: it has none.
     db: str = ""
 
-    def says(self) -> Measurements:
-        files = [(BESIDE, value(self.beside)), (GATEWAY, value(self.gateway))]
-        configs = ({"db": self.db} if self.db else {}) | {"gateway": value(self.config)}
+    def measurements(self) -> Measurements:
+        files = [(BESIDE, register_value(self.beside)), (GATEWAY, register_value(self.gateway))]
+        configs = ({"db": self.db} if self.db else {}) | {"gateway": register_value(self.config)}
         registers = {
-            "agent.program": value(self.program),
+            "agent.program": register_value(self.program),
             "configuration": compute_configuration_value(configs),
             "files": format_digest(extend_register(bytes.fromhex(d[7:]) for _, d in files)),
         }
@@ -49,30 +49,30 @@ class Host(NamedTuple):
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
     """An update to a version, which brings the gateway with the same number, or to a configuration."""
-    made = Update(component="gateway")
+    update = Update(component="gateway")
     if version:
-        made.version = f"{version}.0"
-        made.measurements.files.add(name=GATEWAY, digest=value(version))
-        made.measurements.files.add(name="/not/measured/here", digest=value(9))
+        update.version = f"{version}.0"
+        update.measurements.files.add(name=GATEWAY, digest=register_value(version))
+        update.measurements.files.add(name="/not/measured/here", digest=register_value(9))
     if config:
-        made.config_hash = value(config)
-        made.measurements.registers.add(register="configuration", value=value(config))
+        update.config_hash = register_value(config)
+        update.measurements.registers.add(register="configuration", value=register_value(config))
     if program:
-        made.measurements.registers.add(register="agent.program", value=value(program))
-    return made
+        update.measurements.registers.add(register="agent.program", value=register_value(program))
+    return update
 
 
 def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.ActualState:
-    """What a node reports with a version, to which it was updated from the one before."""
+    """Returns the report of a node that was updated to a version from the previous one."""
     state = node_pb2.ActualState()
-    state.components.add(name="gateway", version=f"{version}.0", config_hash=value(config)).updates.add(
+    state.components.add(name="gateway", version=f"{version}.0", config_hash=register_value(config)).updates.add(
         version=f"{version}.0", previous_version=f"{version - 1}.0", state=f"UPDATE_STATE_{last}"
     )
     return state
 
 
 def first_baseline() -> Baseline:
-    new_baseline = appraise(Host().says(), PINNED, Baseline()).new_baseline
+    new_baseline = appraise(Host().measurements(), PINNED, Baseline()).new_baseline
     assert new_baseline is not None
     return new_baseline
 
@@ -113,21 +113,21 @@ def test_only_measurements_declared_by_the_update_may_change(
     sent: list[Update], reported: node_pb2.ActualState, host: Host, holds: bool
 ) -> None:
     baseline = first_baseline()
-    for each in sent:
-        baseline = add_planned_update(baseline, each)
-    verdict = appraise(host.says(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
+    for update in sent:
+        baseline = add_planned_update(baseline, update)
+    verdict = appraise(host.measurements(), PINNED, accept_installed_updates(baseline, reported, NOW_MS))
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
 def test_only_the_unexpected_files_are_findings() -> None:
     baseline = add_planned_update(first_baseline(), V2)
-    (finding,) = appraise(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
-    assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, value(7))]
+    (finding,) = appraise(Host(gateway=2, beside=7).measurements(), PINNED, baseline).findings
+    assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, register_value(7))]
 
 
 def test_installed_update_is_no_longer_pending() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(Host(gateway=1).measurements(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
     assert baseline.updates[0].HasField("accept_time")
     # The node gets it again with each new link.
     assert add_planned_update(baseline, V2) is baseline
@@ -151,18 +151,18 @@ def test_number_of_uninstalled_updates_is_limited() -> None:
     baseline = first_baseline()
     for version in range(2, 20):
         baseline = add_planned_update(baseline, update(version))
-    assert [each.version for each in baseline.updates] == ["16.0", "17.0", "18.0", "19.0"]
+    assert [update.version for update in baseline.updates] == ["16.0", "17.0", "18.0", "19.0"]
     assert len(baseline.updates) == MAX_UPDATES
 
 
 def test_operator_accepted_measurements_override_those_of_the_update() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
-    said = Host(gateway=7).says()
-    after = accept_measurements(said.registers, KEY, PINNED, baseline)
-    verdict = appraise(said, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
+    measurements = Host(gateway=7).measurements()
+    after = accept_measurements(measurements.registers, KEY, PINNED, baseline)
+    verdict = appraise(measurements, PINNED, accept_installed_updates(after, AT_2, NOW_MS))
     assert verdict.evidence is AttestationEvidence.HOLDS
     assert verdict.new_baseline is not None
-    assert verdict.new_baseline.files[GATEWAY] == value(7)
+    assert verdict.new_baseline.files[GATEWAY] == register_value(7)
 
 
 @pytest.mark.parametrize(("back_to", "holds"), [("1.0", True), ("0.9", False)])
@@ -173,7 +173,7 @@ def test_previous_version_is_recognized_without_artifact_measurements(back_to: s
     baseline = add_planned_update(baseline, update(config=3))
     baseline = accept_installed_updates(baseline, reports(2, 3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version=back_to))
-    verdict = appraise(Host(config=3).says(), PINNED, baseline)
+    verdict = appraise(Host(config=3).measurements(), PINNED, baseline)
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
@@ -181,14 +181,14 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
     baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
     baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))
-    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
+    assert appraise(Host(gateway=1).measurements(), PINNED, baseline).evidence is AttestationEvidence.CONTRADICTS
 
 
 def beside(version: int) -> Update:
     """An update of another component, which brings the other file with the same number."""
-    made = Update(component="beside", version=f"{version}.0")
-    made.measurements.files.add(name=BESIDE, digest=value(version))
-    return made
+    update = Update(component="beside", version=f"{version}.0")
+    update.measurements.files.add(name=BESIDE, digest=register_value(version))
+    return update
 
 
 def test_components_are_updated_and_accepted_separately() -> None:
@@ -197,40 +197,40 @@ def test_components_are_updated_and_accepted_separately() -> None:
     only_gateway.components.add(name="beside", version="1.0")
     baseline = accept_installed_updates(baseline, only_gateway, NOW_MS)
     for host, holds in ((Host(2, 1), True), (Host(2, 2), True), (Host(1, 2), False)):
-        assert (appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS) is holds
+        assert (appraise(host.measurements(), PINNED, baseline).evidence is AttestationEvidence.HOLDS) is holds
     both = reports(2)
     both.components.add(name="beside", version="2.0").updates.add(
         version="2.0", previous_version="1.0", state=node_pb2.UPDATE_STATE_SUCCEEDED
     )
     baseline = accept_installed_updates(baseline, both, NOW_MS)
-    assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
+    assert appraise(Host(2, 1).measurements(), PINNED, baseline).evidence is not AttestationEvidence.HOLDS
     back = add_planned_update(add_planned_update(baseline, Update(component="gateway", version="1.0")), beside(3))
-    assert appraise(Host(1, 2).says(), PINNED, back).evidence is AttestationEvidence.HOLDS
+    assert appraise(Host(1, 2).measurements(), PINNED, back).evidence is AttestationEvidence.HOLDS
 
 
 def test_the_configuration_of_every_component_is_attested_until_its_removal() -> None:
     def holds(host: Host) -> bool:
-        return appraise(host.says(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
+        return appraise(host.measurements(), PINNED, baseline).evidence is AttestationEvidence.HOLDS
 
     baseline = first_baseline()
-    assert not holds(Host(db=value(5)))
+    assert not holds(Host(db=register_value(5)))
 
     added, reported = update(config=5), reports(1)
     added.component = "db"
     baseline = add_planned_update(baseline, added)
-    assert holds(Host(db=value(5)))
+    assert holds(Host(db=register_value(5)))
     assert not holds(Host(config=5)), "the update is for another component"
 
-    reported.components.add(name="db", config_hash=value(5))
+    reported.components.add(name="db", config_hash=register_value(5))
     baseline = accept_installed_updates(baseline, reported, NOW_MS)
-    assert [holds(Host(db=each)) for each in (value(5), value(6), "")] == [True, False, False]
+    assert [holds(Host(db=value)) for value in (register_value(5), register_value(6), "")] == [True, False, False]
 
     removal = Update(component="db", is_removal=True)
     removal.measurements.registers.add(register="configuration")
     baseline = add_planned_update(baseline, removal)
     assert holds(Host())
     baseline = accept_installed_updates(baseline, AT_1, NOW_MS)
-    assert [holds(Host(db=each)) for each in (value(5), "")] == [False, True]
+    assert [holds(Host(db=value)) for value in (register_value(5), "")] == [False, True]
 
 
 @pytest.mark.parametrize(
@@ -242,5 +242,5 @@ def test_the_configuration_of_every_component_is_attested_until_its_removal() ->
     ],
 )
 def test_an_uninspected_component_proves_nothing_and_hides_nothing(host: Host, evidence: AttestationEvidence) -> None:
-    statement = host._replace(db=format_digest(NOT_INSPECTED)).says()
+    statement = host._replace(db=format_digest(NOT_INSPECTED)).measurements()
     assert appraise(statement, PINNED, first_baseline()).evidence is evidence

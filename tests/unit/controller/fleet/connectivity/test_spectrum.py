@@ -9,7 +9,7 @@ from souverix.v1 import connectivity_pb2
 
 E, M = LinkEvidence, Mode
 
-#: Where evidence leads; what is not here changes nothing.
+#: The mode that each kind of evidence leads to. Unlisted combinations change nothing.
 EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
     M.UNKNOWN: {E.LINKED: M.LIVE, E.LINKED_HIGH_LATENCY: M.DELAYED, E.LINKED_WITH_BACKLOG: M.RETURNING},
     M.LIVE: {
@@ -54,8 +54,8 @@ EXPECTED: dict[Mode, dict[LinkEvidence, Mode]] = {
         E.STOPPED: M.DISCONNECTED,
     },
 }
-for each in set(Mode) - {M.EDGE_CACHED}:
-    EXPECTED[each][E.LINKED_ON_SCHEDULE] = M.EDGE_CACHED
+for other_mode in set(Mode) - {M.EDGE_CACHED}:
+    EXPECTED[other_mode][E.LINKED_ON_SCHEDULE] = M.EDGE_CACHED
 
 
 @pytest.mark.parametrize("mode", Mode)

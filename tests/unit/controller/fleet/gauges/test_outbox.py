@@ -33,7 +33,7 @@ from federation.events.identifiers import Aspect, Key, Lane
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import ActualState
-from tests.federation_fixture import START_MS, controller_below, root_controller
+from tests.support.fakes.memory_controller import START_MS, child_controller, root_controller
 from tools.lab.policies import write_policy
 
 ZONE, NODE = "zone", "nodes/n"
@@ -45,7 +45,7 @@ class Zone:
 
     def __init__(self) -> None:
         self.root = root_controller()
-        self.controller = controller_below(self.root, "zone-control", ZONE)
+        self.controller = child_controller(self.root, "zone-control", ZONE)
         self.outbox = GaugeOutbox(self.controller.state, HOUR_MS / 1000)
         self._sequence = 0
         self.write(NODE, EXISTENCE, exists=True)
@@ -119,7 +119,7 @@ class Zone:
             finder.scan(commit)
         self.controller.commits = prune_commits(self.controller.commits, finder.events)
         self.restart()
-        return sum(len(each) for stream, each in finder.events.items() if stream.lane is Lane.LOCAL)
+        return sum(len(event) for stream, event in finder.events.items() if stream.lane is Lane.LOCAL)
 
     def sync(self) -> None:
         self.root.now_ms = self.controller.now_ms
@@ -304,11 +304,11 @@ def test_pruning_keeps_only_the_latest_held_report(zone: Zone) -> None:
 def test_a_revoked_incarnations_report_is_never_published(zone: Zone) -> None:
     controller = zone.controller
     zone.sync()
-    zone.root.expel(controller.name)
+    zone.root.revoke_controller(controller.name)
     controller.signer = Ed25519Signer.generate()
     zone.root.grant_key(controller.name, controller.signer.public_key)
     controller.receive_from(zone.root)
-    controller.go_on()
+    controller.start_next_incarnation()
     zone.restart()
 
     assert not zone.outbox.list_scheduled()

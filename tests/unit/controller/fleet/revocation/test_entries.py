@@ -21,7 +21,7 @@ from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.support.fakes.memory_controller import ROOT, MemoryController, child_controller, root_controller
 
 ONE = "a" * 64
 NOBODY = "user:nobody"
@@ -55,7 +55,7 @@ def state_revocation(
 def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
     for first_s, second_s in ((100, 200), (200, 100)):
         root = root_controller()
-        region = controller_below(root, "region-a-control", "region-a")
+        region = child_controller(root, "region-a-control", "region-a")
         state_revocation(root, "region-a", first_s, 1000)
         state_revocation(region, "region-a", second_s, 2000)
         region.receive_from(root)
@@ -72,7 +72,7 @@ def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
 @pytest.mark.parametrize("zone_writes_first", [False, True])
 def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first: bool) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     key = Key("zone", identity_subject("node:n1"), REVOCATION)
     expired = revocation_pb2.RevocationSpec(expire_time={"seconds": 1})
     all_root_writes = (Dot(root.identity.origin, 10**9),)
@@ -87,14 +87,14 @@ def test_a_zone_cannot_weaken_the_revocation_of_an_ancestor(*, zone_writes_first
     for controller in (root, zone):
         assert Revocations(controller.state, Clock(999_000)).find((), "zone", "node:n1", 199)
     # An inherited context could make the ancestor's event too large to write.
-    [own] = (each for each in root.state.siblings(key) if each.origin == root.identity.origin)
+    [own] = (sibling for sibling in root.state.siblings(key) if sibling.origin == root.identity.origin)
     assert not own.context
 
 
 @pytest.mark.parametrize("owner", ["", "node:n1", "node:other"])
 def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
+    zone = child_controller(root, "zone-control", "zone")
     key = Key("zone", f"revocations/sha256-{ONE}", REVOCATION)
     genuine = revocation_pb2.RevocationSpec(principal="node:n1", revoke_time={"seconds": 200})
     forged = revocation_pb2.RevocationSpec(principal=owner, revoke_time={"seconds": 1})
@@ -112,8 +112,8 @@ def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> N
 @pytest.mark.parametrize("domain", ["zone", "site"])
 def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(domain: str) -> None:
     root = root_controller()
-    zone = controller_below(root, "zone-control", "zone")
-    site = controller_below(zone, "site-control", "site")
+    zone = child_controller(root, "zone-control", "zone")
+    site = child_controller(zone, "site-control", "site")
     root.receive_from(zone)
     now_s = root.now_ms // 1000
     state_revocation(root, domain, now_s)
@@ -136,10 +136,10 @@ def test_incremental_index_matches_the_index_after_a_restart() -> None:
     state_revocation(root, ROOT)
     assert root.last_applied is not None
     index.on_commit(root.last_applied)
-    for each in (index, Revocations(root.state, Clock())):
-        assert each.find((certificate,), ROOT, NOBODY, 0) is not None
-        assert each.find((certificate._replace(domain="region-a"),), ROOT, NOBODY, 0) is None
-        assert each.count(ROOT) == 1
+    for revocations in (index, Revocations(root.state, Clock())):
+        assert revocations.find((certificate,), ROOT, NOBODY, 0) is not None
+        assert revocations.find((certificate._replace(domain="region-a"),), ROOT, NOBODY, 0) is None
+        assert revocations.count(ROOT) == 1
 
 
 def test_expired_entry_is_dropped_unless_extended() -> None:

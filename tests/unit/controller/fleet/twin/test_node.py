@@ -15,8 +15,8 @@ from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
-from tests.components import running_app
-from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller
+from tests.support.builders.components import running_app
+from tests.support.fakes.memory_controller import START_MS, MemoryController, child_controller, root_controller
 
 NODE = "nodes/n1"
 
@@ -83,7 +83,7 @@ def test_report_is_current_as_of_the_last_contact(mode: Any, seen_ms: int, until
 
     node = compose(root, START_MS + 60_000)
 
-    # The uptime goes on only up to a contact that is known.
+    # The uptime is extrapolated only to the last known contact.
     assert node.actual_state.runtime.uptime.ToMilliseconds() == 100_000 + min(until_ms, 10_000)
     freshness = Freshness(root.state, "global", START_MS + 60_000)
     assert get_reported_until_ms(node, START_MS, freshness) == START_MS + until_ms
@@ -118,7 +118,7 @@ def test_proposal_overlay_reads_like_committed_records() -> None:
 
 def test_as_of_time_is_when_the_last_event_was_written_and_not_when_it_arrived() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
     root.now_ms = START_MS + 5_000
     root.receive_from(zone)
@@ -134,7 +134,7 @@ def test_as_of_time_is_when_the_last_event_was_written_and_not_when_it_arrived()
 
 def test_authority_lists_controllers_from_the_domain_to_the_root() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
 
     authority = compose(zone).authority
@@ -146,8 +146,8 @@ def test_authority_lists_controllers_from_the_domain_to_the_root() -> None:
 
 def test_moved_node_is_not_visible_in_its_former_zone() -> None:
     root = root_controller()
-    zone = controller_below(root, "edge-a1-control", "edge-a1")
-    controller_below(root, "edge-a2-control", "edge-a2")
+    zone = child_controller(root, "edge-a1-control", "edge-a1")
+    child_controller(root, "edge-a2-control", "edge-a2")
     create(zone, "edge-a1")
     root.receive_from(zone)
     root.submit(lambda p: move_node(p, NODE, "edge-a1", "edge-a2", principal="user:a"))
@@ -164,7 +164,7 @@ def test_moved_node_is_not_visible_in_its_former_zone() -> None:
 
 def test_id_collision_during_a_partition_resolves_to_the_unchanged_first_node() -> None:
     root = root_controller()
-    zones = [controller_below(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
+    zones = [child_controller(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
     for number, zone in enumerate(zones):
         zone.now_ms += number * 1000
         create(zone, zone.identity.domain)

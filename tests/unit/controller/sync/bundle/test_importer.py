@@ -25,9 +25,9 @@ from federation.rules.root_key_rotation import sign_rotation
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
-from tests.federation_fixture import ROOT
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.controller.unlinked_federation import UnlinkedFederation, run_unlinked_federation
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 Chain = Sequence[signing_key_pb2.RootKeyRotation]
@@ -41,17 +41,17 @@ def payloads_in(directory: Path) -> Payloads:
 
 @dataclass
 class Gap:
-    """The root's controller, the roots it knows, and a zone that is told of it by file."""
+    """A root controller, its root keys, and a zone that it reaches only through bundles."""
 
     directory: Path
-    federation: Federation
-    top: Controller
+    federation: UnlinkedFederation
+    root: Controller
     zone: Controller
     roots: list[Ed25519Signer]
     chain: Chain
 
     async def start_zone(self, root: Ed25519Signer, chain: Chain = ()) -> None:
-        """Starts the zone with a root of its own, and what leads from there to the genesis."""
+        """Starts the zone with its own root key, and the chain from that key to the genesis."""
         path = ""
         if chain:
             path = str(self.directory / "root-chain.bin")
@@ -65,12 +65,12 @@ class Gap:
         """A bundle for the zone, by a clock that runs so far ahead; with another chain, its exporter is in hostile
         hands.
         """
-        replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
+        replica, now_ms = self.root.replica, int(time.time() * 1000) + ahead_ms
         peer = get_bundle_peer(replica.config, replica.state, ZONE_CONTROL)
         order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})
         blobs = BlobStore(self.directory / "values")
         payloads = payloads_in(self.directory / "payloads")
-        export = open_exporter(replica, blobs, payloads, self.top.signer, order, self.directory)
+        export = open_exporter(replica, blobs, payloads, self.root.signer, order, self.directory)
         async with export as exporter:
             [volume] = await exporter.run()
             data = await asyncio.to_thread(volume.read_bytes)
@@ -78,13 +78,13 @@ class Gap:
             manifest = manifest_of(data)
             del manifest.root_chain[:]
             manifest.root_chain.extend(chain)
-            data = with_manifest(data, manifest, self.top.signer)
+            data = with_manifest(data, manifest, self.root.signer)
         path = self.directory / "carried.svxb"
         await asyncio.to_thread(path.write_bytes, data)
         return path
 
     async def imported(self, path: Path, *, check_only: bool = False) -> int:
-        """What becomes of a bundle at the zone. Raises as `Importer.run`."""
+        """Imports a bundle at the zone, and returns the result. Raises like `Importer.run`."""
         ledger, blobs = BundleLedger(self.directory / "ledger"), BlobStore(self.directory / "in")
         now_ms = int(time.time() * 1000)
         payloads = payloads_in(self.directory / "payloads-in")
@@ -92,8 +92,8 @@ class Gap:
         importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms, dry_run)
         return (await importer.run(path)).outcome
 
-    async def refused(self, chain: Chain | None = None) -> str:
-        """The reason for which a bundle is refused; nothing of it may be there afterwards."""
+    async def rejection_reason(self, chain: Chain | None = None) -> str:
+        """Returns a bundle's rejection reason, and checks that nothing was imported."""
         before = self.zone.state.next_offset
         with pytest.raises(ServiceError) as error:
             await self.imported(await self.carried(chain))
@@ -104,17 +104,17 @@ class Gap:
 @pytest.fixture
 async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
     """A federation whose root was rotated twice."""
-    async with federation_in(tmp_path) as federation:
-        top = await federation.start_root()
-        zone = federation.add(ZONE_CONTROL, ZONE, top.name)
-        await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
+    async with run_unlinked_federation(tmp_path) as federation:
+        root = await federation.start_root()
+        zone = federation.add(ZONE_CONTROL, ZONE, root.name)
+        await root.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
         assert zone.config.parent is not None
-        parent = dataclasses.replace(zone.config.parent, public_key=top.signer.public_key.hex())
+        parent = dataclasses.replace(zone.config.parent, public_key=root.signer.public_key.hex())
         zone.config = dataclasses.replace(zone.config, parent=parent)
         roots = [federation.root, Ed25519Signer.generate(), Ed25519Signer.generate()]
-        chain = await federation.rotate_root(top, roots[1])
+        chain = await federation.rotate_root(root, roots[1])
         chain = [*chain, sign_rotation(chain, chain[0].genesis_hash, roots[1], roots[2])]
-        yield Gap(tmp_path, federation, top, zone, roots, chain)
+        yield Gap(tmp_path, federation, root, zone, roots, chain)
 
 
 async def test_bundle_declares_the_root_chain_and_carries_its_records(gap: Gap) -> None:
@@ -133,7 +133,7 @@ async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> No
     ahead = await gap.carried(ahead_ms=365 * DAY_MS)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_APPLIED
     again = await asyncio.to_thread(ahead.read_bytes)
-    await gap.top.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
+    await gap.root.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
     assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
     await asyncio.to_thread(ahead.write_bytes, again)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
@@ -156,7 +156,7 @@ async def test_exporter_with_an_outdated_chain_is_trusted(gap: Gap) -> None:
 
 async def test_newer_root_without_its_chain_is_rejected_with_a_remedy(gap: Gap) -> None:
     await gap.start_zone(gap.roots[1])
-    assert await gap.refused() == "BUNDLE_ROOT_CHAIN_NEEDED"
+    assert await gap.rejection_reason() == "BUNDLE_ROOT_CHAIN_NEEDED"
 
 
 async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
@@ -164,7 +164,7 @@ async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
     await gap.imported(await gap.carried())
     thief = Ed25519Signer.generate()
     fork = [sign_rotation([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
-    assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
+    assert await gap.rejection_reason(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
 
 
 async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
@@ -175,4 +175,4 @@ async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
     of_another_genesis = [sign_rotation([], bytes(32), gap.roots[0], gap.roots[1])]
     of_nobody = [sign_rotation([], named, thief, Ed25519Signer.generate())]
     for chain in (by_the_old_root, of_another_genesis, of_nobody):
-        assert await gap.refused(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"
+        assert await gap.rejection_reason(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"

@@ -11,28 +11,28 @@ from souverix.internal.v1 import sync_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import controller_pb2, domain_pb2, payload_pb2
 from tests.unit.controller.features.peers.bundle_results import result_of
-from tests.unit.controller.features.supply.sboms.running import (
+from tests.unit.controller.features.supply.sboms.sbom_steps import (
     FIXED,
     VULNERABLE,
     add_node,
-    answer,
-    carry,
-    content_of,
-    declare,
-    measure,
-    start_apart,
-    upload,
-    web,
+    declare_release,
+    release_digest,
+    report_components,
+    start_disconnected,
+    transfer_bundle,
+    upload_sbom,
+    wait_for_exposures,
+    web_state,
 )
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.linked_federation import PlayedChild, tree_in
-from tests.unit.controller.sync.blob_steps import describe
+from tests.unit.controller.linked_federation import ScriptedChild, run_controller_tree
+from tests.unit.controller.sync.blob_steps import write_domain_description
 from tools.lab.waiting import until
 
 
 async def run_on(zone: Controller, node: str, version: str) -> None:
     await add_node(zone, node)
-    await measure(zone, node, web(version))
+    await report_components(zone, node, web_state(version))
 
 
 async def sync_now(zone: Controller) -> None:
@@ -41,26 +41,26 @@ async def sync_now(zone: Controller) -> None:
 
 
 async def test_all_levels_can_answer_queries_wherever_the_release_is_declared(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, region = tree.add("global"), tree.add("region", "global")
+    async with run_controller_tree(tmp_path) as tree:
+        root, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
         await tree.start()
-        unused = await upload(top, FIXED)
-        await declare(top, "global", "0", sbom=unused)
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+        unused = await upload_sbom(root, FIXED)
+        await declare_release(root, "global", "0", sbom=unused)
+        await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
         await run_on(zone, "a", "1")
         await run_on(zone, "b", "2")
-        for place in (top, region, zone):
-            await answer(place, a="AFFECTED", b="AFFECTED")
+        for controller in (root, region, zone):
+            await wait_for_exposures(controller, a="AFFECTED", b="AFFECTED")
         assert await region.host.blobs.missing([unused.digest])
 
 
 async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
+    async with run_controller_tree(tmp_path) as tree:
+        root, zone = await start_disconnected(tree)
+        await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
         await run_on(zone, "a", "1")
         await run_on(zone, "b", "2")
 
@@ -68,87 +68,87 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await sync_now(zone)
             both = (VULNERABLE, b" " + VULNERABLE)
             stored = [
-                p.host.blobs.owners.uploaded.find_owning_domains(sha256_digest(d)) for p in (top, zone) for d in both
+                p.host.blobs.owners.uploaded.find_owning_domains(sha256_digest(d)) for p in (root, zone) for d in both
             ]
-            return all([await each for each in stored])
+            return all([await entry for entry in stored])
 
         await until(nothing_is_missing, "both SBOMs on both sides")
-        for place in (top, zone):
-            await answer(place, a="AFFECTED", b="AFFECTED")
+        for controller in (root, zone):
+            await wait_for_exposures(controller, a="AFFECTED", b="AFFECTED")
 
 
 async def test_bundles_include_sboms_with_payloads_with_artifacts_or_on_request(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = await start_apart(tree)
-        piece = payload_pb2.UploadPayloadRequest(digest=content_of("1"), size_bytes=1, data=b"1")
-        await top.stub.UploadPayload(iter([piece]))
-        await declare(top, "global", "1", sbom=await upload(top, VULNERABLE))
-        await declare(top, "global", "3", sbom=await upload(top, b"  " + VULNERABLE))
-        await declare(zone, "zone", "2", sbom=await upload(zone, b" " + VULNERABLE))
-        request = controller_pb2.ExportBundleRequest(audience=zone.name, payloads=[content_of("1")])
-        bundle = b"".join([reply.data async for reply in top.stub.ExportBundle(request)])
+    async with run_controller_tree(tmp_path) as tree:
+        root, zone = await start_disconnected(tree)
+        piece = payload_pb2.UploadPayloadRequest(digest=release_digest("1"), size_bytes=1, data=b"1")
+        await root.stub.UploadPayload(iter([piece]))
+        await declare_release(root, "global", "1", sbom=await upload_sbom(root, VULNERABLE))
+        await declare_release(root, "global", "3", sbom=await upload_sbom(root, b"  " + VULNERABLE))
+        await declare_release(zone, "zone", "2", sbom=await upload_sbom(zone, b" " + VULNERABLE))
+        request = controller_pb2.ExportBundleRequest(audience=zone.name, payloads=[release_digest("1")])
+        bundle = b"".join([reply.data async for reply in root.stub.ExportBundle(request)])
         brought = iter([controller_pb2.ImportBundleRequest(data=bundle)])
         await result_of(zone.stub.ImportBundle(brought))
         for node, version in zip("abc", "123", strict=True):
             await run_on(zone, node, version)
-        await answer(zone, a="AFFECTED", b="AFFECTED", c="UNKNOWN_NOT_READ")
+        await wait_for_exposures(zone, a="AFFECTED", b="AFFECTED", c="UNKNOWN_NOT_READ")
 
-        await carry(zone, top)
-        await answer(top, a="AFFECTED", b="AFFECTED", c="AFFECTED")
-        await carry(top, zone)
-        await answer(zone, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+        await transfer_bundle(zone, root)
+        await wait_for_exposures(root, a="AFFECTED", b="AFFECTED", c="AFFECTED")
+        await transfer_bundle(root, zone)
+        await wait_for_exposures(zone, a="AFFECTED", b="AFFECTED", c="AFFECTED")
 
 
 @pytest.mark.parametrize("kind", ["DATA_KIND_BLOBS", "DATA_KIND_PAYLOADS"])
 async def test_data_policy_restricts_release_sboms(tmp_path: Path, kind: Any) -> None:
-    async with tree_in(tmp_path) as tree:
-        top, zone = tree.add("global"), tree.add("zone", "global")
+    async with run_controller_tree(tmp_path) as tree:
+        root, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
-        await describe(zone, domain_pb2.DomainSpec(restricted_data=[kind]))
-        await declare(zone, "zone", "1", sbom=(sbom := await upload(zone, VULNERABLE)))
+        await write_domain_description(zone, domain_pb2.DomainSpec(restricted_data=[kind]))
+        await declare_release(zone, "zone", "1", sbom=(sbom := await upload_sbom(zone, VULNERABLE)))
         await run_on(zone, "a", "1")
-        await answer(zone, a="AFFECTED")
-        await answer(top, a="UNKNOWN_NOT_READ")
+        await wait_for_exposures(zone, a="AFFECTED")
+        await wait_for_exposures(root, a="UNKNOWN_NOT_READ")
         chunks = [chunk.digest for chunk in sbom.chunks]
 
         # As a parent that ignores the policy.
-        (driver,) = top.links.children.values()
+        (driver,) = root.links.children.values()
         answers: list[Any] = []
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(top.links.sboms, "on_chunk", lambda _, chunk: answers.append(chunk))
+            patch.setattr(root.links.sboms, "on_chunk", lambda _, chunk: answers.append(chunk))
             want = {"domain": "zone", "digests": chunks, "sbom": sbom.digest}
             driver.send(sync_pb2.Frame(want_chunks=want))
             await until(lambda: answers, "the refusal")
-        assert [(each.missing, each.data) for each in answers] == [(True, b"")]
-        await carry(zone, top)
-        assert await top.host.blobs.missing(chunks) == chunks
+        assert [(answer.missing, answer.data) for answer in answers] == [(True, b"")]
+        await transfer_bundle(zone, root)
+        assert await root.host.blobs.missing(chunks) == chunks
 
-        await describe(zone, domain_pb2.DomainSpec())
-        await answer(top, a="AFFECTED")
+        await write_domain_description(zone, domain_pb2.DomainSpec())
+        await wait_for_exposures(root, a="AFFECTED")
 
 
 async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -> None:
-    async with tree_in(tmp_path) as tree:
-        top = tree.add("global")
+    async with run_controller_tree(tmp_path) as tree:
+        root = tree.add("global")
         ours = tree.add("ours", "global")
-        tree.add("theirs", "global", master=top.name)
-        await top.start()
+        tree.add("theirs", "global", master=root.name)
+        await root.start()
         await ours.start()
         await until(lambda: ours.replica.state.authority.get_path("ours"), "the zone")
-        await declare(top, "theirs", "9", sbom=(foreign := await upload(top, VULNERABLE, "theirs")))
-        await declare(ours, "ours", "1", sbom=foreign)
-        # An SBOM of its own, which is said to consist of the foreign chunks.
-        own = await upload(top, FIXED, "ours")
+        await declare_release(root, "theirs", "9", sbom=(foreign := await upload_sbom(root, VULNERABLE, "theirs")))
+        await declare_release(ours, "ours", "1", sbom=foreign)
+        # The domain's own SBOM, which claims to consist of the foreign chunks.
+        own = await upload_sbom(root, FIXED, "ours")
         own.chunks.extend(foreign.chunks)
-        await declare(ours, "ours", "2", sbom=own)
+        await declare_release(ours, "ours", "2", sbom=own)
         await run_on(ours, "a", "1")
         await run_on(ours, "b", "2")
-        await answer(top, a="UNKNOWN_NOT_READ", b="UNKNOWN_INVALID_SBOM")
+        await wait_for_exposures(root, a="UNKNOWN_NOT_READ", b="UNKNOWN_INVALID_SBOM")
         await ours.stop()
 
         chunks = [chunk.digest for chunk in foreign.chunks]
         for domain, gets in (("ours", False), ("theirs", True)):
-            child = PlayedChild(top, f"{domain}-control", domain)
+            child = ScriptedChild(root, f"{domain}-control", domain)
             await child.begin()
             for claimed, sbom in (("ours", own), ("ours", foreign), ("global", foreign), ("theirs", foreign)):
                 want = {"domain": claimed, "digests": chunks[:1], "sbom": sbom.digest}
