@@ -20,6 +20,7 @@ from federation.events.identifiers import LANES, Aspect, B, Dot, Lane, Origin, S
 from federation.events.incarnations import is_valid_incarnation
 from federation.events.invalid_values import remove_invalid
 from souverix.internal.v1 import aspect_pb2, event_pb2
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import stream_pb2
 
 Term = tuple[int, ...]
@@ -346,7 +347,8 @@ def encode_event(
         header.provenance.CopyFrom(provenance)
     # The default order of map entries differs between processes, which would make simulations irreproducible.
     prefix: bytes = header.SerializeToString(deterministic=True)
-    value: bytes = body.SerializeToString(deterministic=True)
+    # Only control values have digests that other controllers recompute, and reports are on the hot path.
+    value = serialize_canonical(body) if aspect.lane is Lane.CONTROL else body.SerializeToString(deterministic=True)
     return b"".join((prefix, BODY_TAGS[aspect], _encode_varint(len(value)), value))
 
 
@@ -358,7 +360,7 @@ def with_context(raw: bytes, origin: Origin, context: CausalContext, resolves: C
     event.own_seen = 0
     _set_context(event, origin, context)
     event.resolves.extend(dot_to_message(dot) for dot in resolves)
-    return event.SerializeToString(deterministic=True)
+    return serialize_canonical(event)
 
 
 def with_audit_timestamp(write: Write, audit_stamp: int) -> Write:

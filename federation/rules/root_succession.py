@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from federation.events.chain import GENESIS_TAG, Verifier
 from souverix.internal.v1 import facts_pb2
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import signing_key_pb2
 
 ENDORSEMENT_TAG = b"souverix.root.endorsement.v1\0"
@@ -100,7 +101,7 @@ def genesis_message(genesis: facts_pb2.Genesis) -> bytes:
     unsigned_genesis = facts_pb2.Genesis()
     unsigned_genesis.CopyFrom(genesis)
     unsigned_genesis.ClearField("signature")
-    return GENESIS_TAG + unsigned_genesis.SerializeToString(deterministic=True)
+    return GENESIS_TAG + serialize_canonical(unsigned_genesis)
 
 
 def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:

@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
+from souverix.unknown_fields import serialize_canonical
 
 #: Cache capacity. It covers about 15 minutes at 1,000 writes per second, or months on a quiet controller.
 MAX_CACHED_REQUESTS = 1_000_000
@@ -126,7 +127,7 @@ def request_digest(method: str, request: Message) -> bytes:
     for name in IGNORED_FIELDS:
         if name in content.DESCRIPTOR.fields_by_name:
             content.ClearField(name)
-    preimage = method.encode() + b"\0" + content.SerializeToString(deterministic=True)
+    preimage = method.encode() + b"\0" + serialize_canonical(content)
     return hashlib.blake2b(preimage, digest_size=REQUEST_DIGEST_BYTES).digest()
 
 

@@ -49,6 +49,7 @@ from federation.state.state import FederationState
 from federation.writes.node_chains import LAST_EPOCH, find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import connectivity_pb2
 
 #: Aspects that are copied when a node moves. The placement is rewritten instead, and the local lane stays behind.
@@ -415,7 +416,7 @@ def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.P
 
 def _compute_value_digest(write: Write) -> bytes:
     """Identifies a value, even after a fork repair has reappended it."""
-    body = write.body().SerializeToString(deterministic=True)
+    body = serialize_canonical(write.body())
     return hashlib.sha256(f"{write.aspect}/{write.stamp}/".encode() + body).digest()[:16]
 
 

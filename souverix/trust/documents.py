@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct, Value
 
 from souverix.trust.canonical_json import MAX_DEPTH
+from souverix.unknown_fields import serialize_canonical
 
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
@@ -21,8 +22,8 @@ def sha256_digest(data: bytes) -> str:
 
 
 def message_digest(message: Message) -> bytes:
-    """Returns the SHA-256 of a serialised message, or b"" if it is empty. Not stable across releases."""
-    content = message.SerializeToString(deterministic=True)
+    """Returns the SHA-256 of a message's canonical form, or b"" if it is empty."""
+    content = serialize_canonical(message)
     return hashlib.sha256(content).digest() if content else b""
 
 

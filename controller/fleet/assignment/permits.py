@@ -49,6 +49,7 @@ from federation.events.aspects import LINK_STATE, NODE_SPEC
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1.assignment_pb2 import ChangePermit, StepComponent
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import command_pb2, node_pb2
 
 #: How long a connected node may be idle without having made its change, before it loses the permit.
@@ -89,7 +90,7 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     # Templates can read the labels, so they are part of the target.
     labels = repr(sorted(spec.labels.items())).encode()
     for name in sorted(names):
-        target = config.components[name].SerializeToString(deterministic=True)
+        target = serialize_canonical(config.components[name])
         digest = hashlib.sha256(target + labels).hexdigest()[:16]
         is_permitted = permit.components.get(name) == digest
         if name in differing_names and name in failed_names:

@@ -43,6 +43,7 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.state.table import SubjectTable
 from souverix.internal.v1.revisions_pb2 import RevisionIndex, RevisionRecord, RolloutStop
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
@@ -420,7 +421,7 @@ def spec_digest(spec: PolicySpec | None) -> bytes:
     """Returns the `RevisionIndex.spec_digest` of a spec; None stands for a deletion."""
     if spec is None:
         return b""
-    return hashlib.sha256(spec.SerializeToString(deterministic=True)).digest()[:16]
+    return hashlib.sha256(serialize_canonical(spec)).digest()[:16]
 
 
 def parse_generation(revision_id: str) -> int:

@@ -12,6 +12,7 @@ from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import EXISTENCE, JOB
 from federation.events.identifiers import Key
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import job_pb2, node_pb2
 
 DAY_MS: Final = 86_400_000
@@ -63,7 +64,7 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     if write is None or not exists(state_view, owner, subject):
         return None
     spec, create_ms = (write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds())
-    digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
+    digest = hashlib.sha256(b"%d %b" % (create_ms, serialize_canonical(spec)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
     marks = read_marks(state_view, rollout, domain)
     passed_ms, is_withheld = marks.stable_ms, False

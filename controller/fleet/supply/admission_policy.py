@@ -21,6 +21,7 @@ from federation.events.aspects import ARTIFACT_VERDICT
 from federation.events.chain import compute_key_id
 from federation.state.state import FederationState
 from souverix.trust.documents import sha256_digest
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 #: The note shown in verdicts and twins for a verified release whose signatures cover only its digest.
@@ -36,7 +37,7 @@ def get_policy_name(domain: str) -> str:
 
 def spec_digest(spec: artifact_pb2.ArtifactSpec) -> str:
     """Returns the digest that ties a verdict to the artifact spec that was verified."""
-    return sha256_digest(spec.SerializeToString(deterministic=True))
+    return sha256_digest(serialize_canonical(spec))
 
 
 def recorded_verdict(

@@ -25,6 +25,7 @@ from souverix.trust.certificates import parse_pem
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.keys import PublicKey
+from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
 #: Size of the merged policy cache, which is keyed by the policy events. Every write of a desired version reads it.
@@ -127,7 +128,7 @@ def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     hashed_fields.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
     hashed_fields.ClearField("severity_limit")
     hashed_fields.allow_unknown_severity = hashed_fields.allow_incomplete_scan = False
-    return sha256_digest(hashed_fields.SerializeToString(deterministic=True))
+    return sha256_digest(serialize_canonical(hashed_fields))
 
 
 def load_supply_trust(state_view: StateView, domain: str) -> SupplyTrust:
