@@ -10,11 +10,12 @@ import grpc
 from google.api.field_behavior_pb2 import OUTPUT_ONLY, field_behavior
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
 from federation.events.invalid_values import is_valid_duration, is_valid_timestamp
+from souverix.unknown_fields import format_paths, has_unknown_fields, iter_unknown
+from souverix.v1.trust_pb2 import InstalledTrust
 
 #: Unknown fields are rejected only in this client-facing package. Agents and controllers negotiate capabilities
 #: instead.
@@ -32,20 +33,28 @@ _COLLECTION_BY_FIELD: Final = {field: name for name, fields in _ID_FIELDS.items(
 
 
 def reject_unknown_fields(request: Message) -> None:
-    """Raises `ServiceError` if a client request has unknown top-level fields.
+    """Raises `ServiceError` if a client request has unknown fields, at any depth.
 
-    Ignoring them could turn a dry run into a real change, or a historical query into a current one. Unknown fields
-    inside a resource are treated as data, and are stored and replicated.
+    Ignoring them could turn a dry run into a real change, or store a restriction that is neither validated nor
+    enforced.
     """
-    unknown = UnknownFieldSet(request)
-    if unknown and request.DESCRIPTOR.file.package == _CLIENT_PACKAGE:
-        numbers = ", ".join(str(unknown[index].field_number) for index in range(len(unknown)))
+    if request.DESCRIPTOR.file.package != _CLIENT_PACKAGE or not has_unknown_fields(request):
+        return
+    if paths := format_paths(iter_unknown(request, enums=False, skip=_is_status)):
         raise ServiceError(
             grpc.StatusCode.UNIMPLEMENTED,
             "FIELDS_UNKNOWN",
-            f"{request.DESCRIPTOR.name} has unknown fields (numbers: {numbers}) because the "
-            "controller is older than the client; the request was not executed",
+            f"{request.DESCRIPTOR.name} has fields from a newer release ({paths}), which this controller does not "
+            "support; the request was not executed",
         )
+
+
+@cache
+def _is_status(field: Any) -> bool:
+    """Returns whether a field only describes a state, which a newer agent or controller may have reported."""
+    return (
+        OUTPUT_ONLY in field.GetOptions().Extensions[field_behavior] or field.message_type is InstalledTrust.DESCRIPTOR
+    )
 
 
 def check_times(message: Message, path: str = "") -> None:

@@ -78,6 +78,7 @@ def _apply_file(
         session.output.note("nothing was changed")
         return
     edited_resource.name, edited_resource.etag = current_resource.name, current_resource.etag
+    kind.check_update(current_resource, edited_resource, paths)
     reply = kind.update(session, edited_resource, paths, option_values)
     kind.present_write(session, reply, current_resource.name, f"changed: {', '.join(paths)}", option_values)
 

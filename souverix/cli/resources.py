@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,9 +26,11 @@ from souverix.cli.output.output import as_document
 from souverix.cli.requests import apply_options, retry_on_etag_mismatch, send, unset, unset_option, with_fingerprint
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
+from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.formatting import normalize_numbers
 from souverix.settings.options import Decorator, combined
+from souverix.unknown_fields import can_contain_unknown_fields, format_paths, iter_unknown
 
 #: A server-computed field inside otherwise writable messages.
 COMPUTED_FIELD = "config_hash"
@@ -136,6 +139,44 @@ class Resource:
             for field_name, value in normalize_numbers(as_document(declared_resource)).items()
             if value
         }
+
+    def find_unknown(self, resource: Any) -> list[str]:
+        """Returns the paths of the writable fields and enum values that only a newer release knows."""
+        return [path for name in self.writable for path in iter_unknown(getattr(resource, name), prefix=f"{name}.")]
+
+    def find_loss(self, before: Any, after: Any) -> BadInput | None:
+        """Returns an error if replacing `before` with `after` would erase anything that this client cannot show."""
+        if lost_paths := {*self.find_unknown(before)} - {*self.find_unknown(after)}:
+            return self.build_too_new_error("replace", before.name, sorted(lost_paths))
+        return None
+
+    def build_too_new_error(self, verb: str, name: str, paths: Iterable[str]) -> BadInput:
+        """Builds the error for an operation, such as "export", that would lose the unknown fields at `paths`."""
+        return BadInput(
+            f"cannot {verb} {self.noun} {options.short_name(name)}: it has fields from a newer release "
+            f"({format_paths(paths)}), which would be lost",
+            "upgrade this client",
+        )
+
+    def check_update(self, current: Any, changed: Any, paths: Iterable[str]) -> None:
+        """Raises `BadInput` if taking the fields at `paths` from `changed` would erase unknown fields of `current`."""
+        updated = deepcopy(current)
+        FieldMask(paths=paths).MergeMessage(changed, updated, replace_message_field=True, replace_repeated_field=True)
+        if error := self.find_loss(current, updated):
+            raise error
+
+    def check_blind_update(self, session: Session, changed: Any, paths: Iterable[str]) -> None:
+        """Like `check_update`, but reads the current resource if a path can hide unknown fields. Raises `ApiError`."""
+        message_paths = [path for path in paths if can_contain_unknown_fields(self.message.DESCRIPTOR, path)]
+        if not message_paths:
+            return
+        try:
+            current = self.extract_resource(session.connection.call(self.request("Get", name=changed.name)))
+        except ApiError as error:
+            if error.code not in (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED):
+                raise
+            return  # The write fails for the same reason, and is audited.
+        self.check_update(current, changed, message_paths)
 
     def build_create_request(self, resource: Any) -> Any:
         """Builds the Create request for a resource, whose full name must be set."""
@@ -398,9 +439,16 @@ class Resource:
                     set_paths.append("components")
                 if not set_paths and not file:
                     raise BadInput("no changes specified", "specify a field to change, or a file with -f")
-                return self.update(
-                    session, updated_resource, replaced_fields or [f"spec.{path}" for path in set_paths], option_values
-                )
+                paths = replaced_fields or [f"spec.{path}" for path in set_paths]
+                if not edits or file:
+                    self.check_blind_update(session, updated_resource, paths)
+                    return self.update(session, updated_resource, paths, option_values)
+                self.check_update(current_resource, updated_resource, paths)
+                # Do not send the other fields back, because the controller rejects any that it does not know.
+                sent_resource = self.message()
+                sent_paths = {"name", "etag", *(f"spec.{path.partition('.')[0]}" for path in set_paths)}
+                FieldMask(paths=sent_paths).MergeMessage(updated_resource, sent_resource)
+                return self.update(session, sent_resource, paths, option_values)
 
             reply = write() if etag else retry_on_etag_mismatch(write)
             suffix = f": {', '.join(replaced_fields).replace('_', ' ')}" if replaced_fields else ""

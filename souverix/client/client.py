@@ -32,6 +32,7 @@ from souverix.dial.routes import Route
 from souverix.formatting import format_count
 from souverix.index_lag import PENDING_NODES_METADATA, record_index_lag
 from souverix.tasks import MAX_RESTART_DELAY_S, restart_on_failure, spawn
+from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
@@ -112,6 +113,8 @@ class AsyncClient:
         #: The server addresses and credentials.
         self.context = Context.load() if context is None else context
         self._connections = Connections(self.context, self._is_blocking)
+        #: Whether any reply has had fields from a newer release.
+        self.has_seen_unknown_fields = False
         self._stale_addresses: set[str] = set()
         self._lagging_addresses: set[str] = set()
         self._note: Callable[[str], None] = note or _LOG.info
@@ -387,6 +390,7 @@ class AsyncClient:
                     self._warn_if_stale(address, await maybe_await(call.initial_metadata()))
                 if hasattr(reply, "read_model") and reply.HasField("read_model"):
                     self._warn_if_behind(address, reply.read_model.pending_node_count)
+                self._warn_if_newer(reply)
                 yield reply
             trailers = dict(await maybe_await(call.trailing_metadata()) or ())
             if PENDING_NODES_METADATA in trailers:
@@ -447,6 +451,12 @@ class AsyncClient:
                 cause += f" (affects {domains})"
             age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
+
+    def _warn_if_newer(self, reply: Any) -> None:
+        """Tells the user, at most once, that replies have fields from a newer release."""
+        if not self.has_seen_unknown_fields and has_unknown_fields(reply):
+            self.has_seen_unknown_fields = True
+            self._warn("the response has fields from a newer release, which this client cannot show; upgrade it")
 
     def _warn_if_behind(self, address: str, pending_node_count: int) -> None:
         """Tells the user if a reply lacks the latest changes to some nodes, once until the address has caught up."""

@@ -208,6 +208,8 @@ class Renderer:
         """Renders a view's template, without the surrounding page layout."""
         template = self.templates.get_template(f"{view.template}.html")
         content = template.render(title=view.title, **view.values)
+        if view.is_console_outdated:
+            content = self.templates.get_template("console-outdated.html").render() + content
         if view.pending_node_count:
             return self.templates.get_template("index-lag.html").render(view=view) + content
         return content
@@ -318,7 +320,8 @@ class Console:
                     return PageView("history-unsupported", "Point-in-time view not supported", {})
                 try:
                     async with self._load_limit:
-                        return await with_index_lag(load(self.client, route_scope["path_params"], query))
+                        view = await with_index_lag(load(self.client, route_scope["path_params"], query))
+                    return view._replace(is_console_outdated=self.client.has_seen_unknown_fields)
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except ApiError as rpc_error:

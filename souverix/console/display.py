@@ -6,9 +6,10 @@ import difflib
 import importlib
 import pkgutil
 import re
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -17,6 +18,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix import v1
 from souverix.formatting import enum_name, format_whole_duration
 from souverix.v1.connectivity_pb2 import ConnectivityMode
+
+T = TypeVar("T")
 
 
 class ModeStyle(NamedTuple):
@@ -31,16 +34,31 @@ class ModeStyle(NamedTuple):
         return f"mode-{self.label.replace(' ', '-')}"
 
 
-MODES: dict[int, ModeStyle] = {
-    ConnectivityMode.CONNECTIVITY_MODE_LIVE: ModeStyle("live", "●"),
-    ConnectivityMode.CONNECTIVITY_MODE_DELAYED: ModeStyle("delayed", "◐"),
-    ConnectivityMode.CONNECTIVITY_MODE_EDGE_CACHED: ModeStyle("edge cached", "▣"),
-    ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS: ModeStyle("autonomous", "◆"),
-    ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED: ModeStyle("disconnected", "✕"),
-    ConnectivityMode.CONNECTIVITY_MODE_RETURNING: ModeStyle("returning", "↩"),
-    ConnectivityMode.CONNECTIVITY_MODE_REPLAYING: ModeStyle("replaying", "↻"),
-    ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED: ModeStyle("unknown", "?"),
-}
+class EnumTable(dict[int, T]):
+    """Maps enum numbers to their presentation. Indexing with a value from a newer release returns `unknown`."""
+
+    def __init__(self, known: Mapping[int, T], unknown: T) -> None:
+        super().__init__(known)
+        self._unknown = unknown
+
+    def __missing__(self, number: int) -> T:
+        return self._unknown
+
+
+_UNKNOWN_MODE = ModeStyle("unknown", "?")
+MODES = EnumTable(
+    {
+        ConnectivityMode.CONNECTIVITY_MODE_LIVE: ModeStyle("live", "●"),
+        ConnectivityMode.CONNECTIVITY_MODE_DELAYED: ModeStyle("delayed", "◐"),
+        ConnectivityMode.CONNECTIVITY_MODE_EDGE_CACHED: ModeStyle("edge cached", "▣"),
+        ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS: ModeStyle("autonomous", "◆"),
+        ConnectivityMode.CONNECTIVITY_MODE_DISCONNECTED: ModeStyle("disconnected", "✕"),
+        ConnectivityMode.CONNECTIVITY_MODE_RETURNING: ModeStyle("returning", "↩"),
+        ConnectivityMode.CONNECTIVITY_MODE_REPLAYING: ModeStyle("replaying", "↻"),
+        ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED: _UNKNOWN_MODE,
+    },
+    _UNKNOWN_MODE,
+)
 
 _STATES_BY_CSS_CLASS = {
     "good": {"ok", "up", "healthy", "in spec", "succeeded", "completed", "approved"},
@@ -68,12 +86,12 @@ _RAW_API_VALUE = re.compile(
 def enum_label(message: Message, field: str, number: int | None = None) -> str:
     """Returns the display label of an enum field's value, such as "in spec" for DRIFT_STATE_IN_SPEC.
 
-    If `number` is given, it is used instead of the field's value. Unspecified and unrecognized values have an empty
-    label.
+    If `number` is given, it is used instead of the field's value. The unspecified value has an empty label, and a
+    value from a newer release is shown with its number.
     """
     enum: Any = message.DESCRIPTOR.fields_by_name[field].enum_type
     number = getattr(message, field) if number is None else number
-    return humanize_name(enum_name(enum, number)) if number in enum.values_by_number else ""
+    return humanize_name(enum_name(enum, number)) if number in enum.values_by_number else f"unknown ({number})"
 
 
 def humanize_name(name: str) -> str:

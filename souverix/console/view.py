@@ -27,6 +27,8 @@ class PageView(NamedTuple):
     is_live: bool = True
     #: The number of nodes whose latest changes the page may lack.
     pending_node_count: int = 0
+    #: Whether the console has received fields from a newer release, which no page can show.
+    is_console_outdated: bool = False
 
 
 async def with_index_lag(loading: Awaitable[T]) -> T:

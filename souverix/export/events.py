@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from souverix.export.metrics import ExportMetrics
 from souverix.export.port import Record, Topic
+from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import export_pb2
 
 #: The event type of a tombstone. The type of any other event is the full name of its protobuf message.
@@ -73,6 +74,8 @@ class EventEncoder:
             return Record(self.topic, key, None, headers)
         headers.append(("content-type", f"application/{self.format}"))
         if self.format == "json":
+            if has_unknown_fields(data):  # JSON needs field names, which only a newer exporter knows.
+                headers.append(("ce_incomplete", "true"))
             value = json.dumps(json_format.MessageToDict(data), separators=(",", ":")).encode()
         else:
             value = data.SerializeToString()

@@ -38,6 +38,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import LIFECYCLE
 from souverix.agent.v1 import action_pb2
 from souverix.settings.applications import REMOVALS
+from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2
 from souverix.versions import is_downgrade
 
@@ -99,7 +100,12 @@ class DesiredStates:
 
         `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`.
         """
-        resolved_action = _copy_client_fields(action)
+        if has_unknown_fields(action):
+            # Dropping a field would change the command, and forwarding it could set a field that only the controller
+            # may set. The agent rejects an empty action.
+            return action_pb2.ResolvedAction()
+        # Both messages use the same field numbers.
+        resolved_action = action_pb2.ResolvedAction.FromString(action.SerializeToString())
         if action.HasField("apply_desired_state"):
             assigned_node = self._read_node(domain, node)
             names = () if assigned_node.blocker else assigned_node.rendered.components
@@ -393,11 +399,3 @@ def _list_policy_components(node: AssignedNode, policy: str) -> set[str]:
         if revision.is_approved and node.is_selected_by(policy, revision.id)
         for component in revision.spec.components
     }
-
-
-def _copy_client_fields(action: command_pb2.Action) -> action_pb2.ResolvedAction:
-    """Converts an action to the agent's message, which uses the same field numbers."""
-    sanitized_action = deepcopy(action)
-    # An unknown field could have the number of a field that only the controller may set.
-    sanitized_action.DiscardUnknownFields()
-    return action_pb2.ResolvedAction.FromString(sanitized_action.SerializeToString())

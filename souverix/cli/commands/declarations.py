@@ -134,6 +134,8 @@ def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, A
         path = Path(resource.domain, resource.name.removeprefix(f"domains/{resource.domain}/"))
     if path.is_absolute() or ".." in path.parts:
         raise ClientError(f"the controller returned an invalid resource name: {resource.name}")
+    if unknown_paths := kind.find_unknown(resource):
+        raise kind.build_too_new_error("export", resource.name, unknown_paths)
     exported_resource = kind.message()
     exported_resource.CopyFrom(resource)
     if get_owner(exported_resource):

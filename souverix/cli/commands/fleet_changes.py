@@ -182,15 +182,16 @@ def plan_changes(
             if declaration.kind not in SINGLETON_KINDS and (new_owner := owner or get_owner(current_resource)):
                 desired_resource.spec.labels[OWNER_LABEL] = new_owner
             blocker = _find_blocker(declaration.location, current_resource, desired_resource, owner, take_over)
+            loss = current_resource and declaration.kind.find_loss(current_resource, desired_resource)
             change = ResourceChange(
                 declaration.kind,
                 current_resource,
                 desired_resource,
-                blocker,
+                loss or blocker,
                 list(filter(None, declaration.field_mask.ToJsonString().split(","))),
                 manual_deletion,
             )
-            if not change.is_unchanged:
+            if loss or not change.is_unchanged:
                 changes.append(change)
             elif change.needs_recording:
                 recordings.append(change)

@@ -226,19 +226,23 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     souverixctl export fleet/
     souverixctl export fleet/ --domain region-a
     """
+    # Serialize everything first, because `apply --prune` would delete the resources that a partial export lacks.
+    documents = dict(
+        serialize_resource(kind, resource)
+        for kind in KINDS.values()
+        for resource in list_resources(session, kind, domain=domain, include_subtree=include_subtree)
+    )
     written_files, domain_directories = set(), set()
-    for kind in KINDS.values():
-        for resource in list_resources(session, kind, domain=domain, include_subtree=include_subtree):
-            path, document = serialize_resource(kind, resource)
-            resource_domain = path.parts[0]
-            # A domain list always includes the direct children.
-            if domain and not include_subtree and resource_domain != domain:
-                continue
-            file = directory / path
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(f"{write_yaml(document)}\n", encoding="utf-8")
-            written_files.add(file)
-            domain_directories.add(directory / resource_domain)
+    for path, document in documents.items():
+        resource_domain = path.parts[0]
+        # A domain list always includes the direct children.
+        if domain and not include_subtree and resource_domain != domain:
+            continue
+        file = directory / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{write_yaml(document)}\n", encoding="utf-8")
+        written_files.add(file)
+        domain_directories.add(directory / resource_domain)
     session.output.note(f"{format_count(len(written_files), 'file')} written to {directory}")
     extra_files = [
         yaml_file

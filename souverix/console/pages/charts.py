@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 
 from markupsafe import Markup, escape
 
-from souverix.console.display import MODES, format_percent
+from souverix.console.display import MODES, ModeStyle, format_percent
 from souverix.v1.domain_pb2 import ModeCount
 
 #: Chart width in SVG units. The browser scales the chart to fit.
@@ -22,9 +23,11 @@ MIN_WIDTH = 4
 
 def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
     """Draws a stacked bar of node counts by connectivity mode, with the percentages in its accessible label."""
-    by_mode: dict[int, int] = {entry.mode: entry.node_count for entry in counts if entry.node_count}
+    by_style = Counter[ModeStyle]()
+    for entry in counts:
+        by_style[MODES[entry.mode]] += entry.node_count
     return draw_share_bar(
-        [(style.css_class, style.label, by_mode[mode]) for mode, style in MODES.items() if mode in by_mode]
+        [(style.css_class, style.label, by_style[style]) for style in MODES.values() if by_style[style]]
     )
 
 

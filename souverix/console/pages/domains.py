@@ -58,7 +58,7 @@ async def show_domain(client: AsyncClient, path: Mapping[str, str], query: Mappi
         "graph": graph,
         "site": site,
         "domain": domain,
-        "modes": [counts[mode] for mode in MODES if mode in counts],
+        "modes": [counts[mode] for mode in dict.fromkeys([*MODES, *counts]) if mode in counts],
         "healths": _health_counts(domain),
         "subdomains": subdomains,
         "heat_map": heat_map,

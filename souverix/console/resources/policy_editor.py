@@ -134,6 +134,8 @@ class PolicyEditor:
         self._text = format_document(export_policy(policy))
 
     def _set_base(self, policy: policy_pb2.Policy) -> None:
+        if unknown_paths := POLICIES.find_unknown(policy):
+            raise POLICIES.build_too_new_error("edit", policy.name, unknown_paths)
         self._form |= {"etag": policy.etag, "before": format_document(export_policy(policy))}
 
     async def _submit(self, *, is_submitted: bool) -> FormResponse | None:

@@ -16,7 +16,7 @@ from souverix.node.work.applier import Applier, Output
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.scripts import Scripts
-from souverix.node.work.targets import check_apply_config
+from souverix.node.work.targets import check_apply_config, check_supported
 from souverix.v1 import lifecycle_pb2
 
 MAX_PING_BYTES = 1024
@@ -49,7 +49,10 @@ def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
     """Returns the handler for an action. Raises CommandRejected if this agent does not support it."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
-        raise CommandRejected(f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})")
+        raise CommandRejected(
+            f"the action needs a newer agent or controller (this agent supports: {', '.join(sorted(HANDLERS))})"
+        )
+    check_supported(action, "the command")
     return handler
 
 

@@ -26,7 +26,7 @@ from souverix.node.work.components import POLL_S, Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.targets import build_targets
+from souverix.node.work.targets import build_targets, check_supported
 from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadPostponed, PayloadUnavailable
 from souverix.tasks import first_done
 from souverix.trust.documents import Json
@@ -225,6 +225,7 @@ class Applier:
 
     async def _reconcile(self, desired_state: action_pb2.ResolvedConfig) -> None:
         """Updates the components that differ from the desired state."""
+        check_supported(desired_state, "the desired state")
         await self.secrets.receive(desired_state)
         rejection = self._admit_applications(desired_state)
         targets = self._build_targets(desired_state)

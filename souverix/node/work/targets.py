@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 
+from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2
@@ -14,9 +15,16 @@ from souverix.node.updates.records import PayloadRef, Release, Target
 from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.payloads.files import is_digest
 from souverix.trust.documents import struct_to_document
+from souverix.unknown_fields import format_paths, iter_unknown
 
 MAX_NAME_BYTES = 128
 """The protocol's limit for policy IDs and versions."""
+
+
+def check_supported(request: Message, description: str) -> None:
+    """Raises CommandRejected if a request has fields from a newer release, any of which could be a precondition."""
+    if paths := format_paths(iter_unknown(request)):
+        raise CommandRejected(f"{description} has fields that this agent does not support ({paths}); upgrade the agent")
 
 
 def check_apply_config(request: action_pb2.ResolvedConfig) -> None:

@@ -83,6 +83,7 @@ async def test_the_last_measurements_are_accepted_by_their_digest(serve: Serve, 
 
 
 async def test_policy_is_built_from_options(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(attestation_pb2.GetAttestationPolicyRequest, attestation_pb2.GetAttestationPolicyResponse())
     controller.on(
         attestation_pb2.UpdateAttestationPolicyRequest, attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT)
     )

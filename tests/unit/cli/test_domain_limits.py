@@ -17,6 +17,7 @@ async def test_child_limits_and_data_restrictions_are_set_and_removed(
     serve: Serve, controller: ScriptedController
 ) -> None:
     changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a"), receipt=RECEIPT)
+    controller.on(domain_pb2.GetDomainRequest, domain_pb2.GetDomainResponse())
     controller.on(domain_pb2.UpdateDomainRequest, changed)
     address = await serve(controller)
     await ctl(

@@ -102,6 +102,7 @@ async def test_file_for_another_resource_is_rejected(
 async def test_set_node_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse())
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE, receipt=RECEIPT))
     address = await serve(controller)
     await ctl("set", "node", "n1", "--zone", "north", "--etag", "e1", "--server", address)
@@ -138,6 +139,7 @@ async def test_set_domain_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = domain_pb2.Domain(id="a3")
+    controller.on(domain_pb2.GetDomainRequest, domain_pb2.GetDomainResponse())
     controller.on(domain_pb2.UpdateDomainRequest, domain_pb2.UpdateDomainResponse(domain=held, receipt=RECEIPT))
     address = await serve(controller)
     ran = await ctl(
@@ -176,6 +178,7 @@ async def test_domain_windows_freezes_and_requirements_are_set_and_removed(
     serve: Serve, controller: ScriptedController
 ) -> None:
     changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a3"), receipt=RECEIPT)
+    controller.on(domain_pb2.GetDomainRequest, domain_pb2.GetDomainResponse())
     controller.on(domain_pb2.UpdateDomainRequest, changed)
     address = await serve(controller)
     holidays = "2026-12-20/2027-01-02T06:00+01:00 +local-emergencies winter holidays"

@@ -104,6 +104,10 @@ def set_desired_state(session: Session, name: str, replace: bool, etag: str | No
         if not set_paths and not replace:
             raise BadInput("no changes specified", "set at least one field, such as --version sip=2.1.0")
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in set_paths]
+        if edits and not replace:
+            NODES.check_update(current_node, updated_node, paths)
+        elif set_paths:  # Clearing the whole desired state erases nothing by accident.
+            NODES.check_blind_update(session, updated_node, paths)
         request.update_mask.paths[:] = paths
         return send(session, request, option_values)
 

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.commands.supply.artifacts import prepare_envelope, present_verdict, upload_sbom
+from souverix.cli.commands.supply.artifacts import ARTIFACTS, prepare_envelope, present_verdict, upload_sbom
 from souverix.cli.commands.supply.payloads import try_reuse_payload, upload_file
 from souverix.cli.images import layout
 from souverix.cli.images.evidence import Evidence, Sbom, SignedDocument, collect_evidence
@@ -154,6 +154,7 @@ class _ImageImporter:
                 artifact={"name": existing.name, "etag": existing.etag, "spec": spec},
                 update_mask={"paths": ["spec.envelopes", "spec.sbom", "spec.platforms"]},
             )
+            ARTIFACTS.check_update(existing, request.artifact, request.update_mask.paths)
         return send(self._session, request, self._option_values | options)
 
     def _fetch_existing_artifact(self) -> artifact_pb2.Artifact | None:

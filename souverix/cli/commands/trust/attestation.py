@@ -197,6 +197,8 @@ def set_policy(
     for rule, is_set in (("tpm.secure-boot", secure_boot), ("tpm.kernel", released_kernel)):
         if is_set:
             request.policy.spec.rules.add(register=rule)
+    if not empty_policy:
+        POLICIES.check_blind_update(session, request.policy, request.update_mask.paths)
     reply = send(session, request, option_values)
     present_write(session, reply, f"attestation policy of {options.short_name(name)} set")
 

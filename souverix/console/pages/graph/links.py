@@ -4,23 +4,30 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from souverix.console.display import EnumTable
 from souverix.v1 import graph_pb2
 
 #: Labels for edge health states, worst first.
-HEALTHS: dict[int, str] = {
-    graph_pb2.EDGE_HEALTH_STATE_DOWN: "down",
-    graph_pb2.EDGE_HEALTH_STATE_DEGRADED: "degraded",
-    graph_pb2.EDGE_HEALTH_STATE_UNKNOWN: "unknown",
-    graph_pb2.EDGE_HEALTH_STATE_OK: "healthy",
-}
+HEALTHS = EnumTable(
+    {
+        graph_pb2.EDGE_HEALTH_STATE_DOWN: "down",
+        graph_pb2.EDGE_HEALTH_STATE_DEGRADED: "degraded",
+        graph_pb2.EDGE_HEALTH_STATE_UNKNOWN: "unknown",
+        graph_pb2.EDGE_HEALTH_STATE_OK: "healthy",
+    },
+    "unknown",
+)
 
 #: Labels for the edge types that have a health state.
-TYPES: dict[int, str] = {
-    graph_pb2.EDGE_TYPE_SIGNALING: "signalling",
-    graph_pb2.EDGE_TYPE_MEDIA: "media",
-    graph_pb2.EDGE_TYPE_BYPASS: "bypass",
-    graph_pb2.EDGE_TYPE_CONTROL: "control",
-}
+TYPES = EnumTable(
+    {
+        graph_pb2.EDGE_TYPE_SIGNALING: "signalling",
+        graph_pb2.EDGE_TYPE_MEDIA: "media",
+        graph_pb2.EDGE_TYPE_BYPASS: "bypass",
+        graph_pb2.EDGE_TYPE_CONTROL: "control",
+    },
+    "unknown",
+)
 
 _SYNC_LABELS = {"healthy": "syncing", "degraded": "catching up", "down": "disconnected"}
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import grpc
 
-from souverix.v1 import policy_pb2
+from controller.rpc.request_fields import reject_unknown_fields
+from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal
 
@@ -22,16 +23,15 @@ async def test_a_request_with_an_unknown_option_does_nothing(root: Controller) -
     assert not listed.policies
 
 
-async def test_an_unknown_field_of_a_resource_is_kept(root: Controller) -> None:
+async def test_an_unknown_field_of_a_resource_is_rejected(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
-    request.spec.version = "v1"
-    request.spec.MergeFromString(NEWER)
-    await root.stub.CreatePolicy(request)
-    query = policy_pb2.GetPolicyRequest(name="domains/global/policies/p1")
-    assert NEWER in (await root.stub.GetPolicy(query)).policy.spec.SerializeToString()
-    change = policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=query.name))
-    change.policy.spec.version = "v2"
-    await root.stub.UpdatePolicy(change)
-    spec = (await root.stub.GetPolicy(query)).policy.spec
-    assert spec.version == "v2"
-    assert NEWER in spec.SerializeToString()
+    request.spec.components["app"].MergeFromString(NEWER)
+    _, info, text = await refusal(root.stub.CreatePolicy(request))
+    assert info.reason == "FIELDS_UNKNOWN"
+    assert "spec.components.app.#1023" in text
+
+
+def test_a_client_may_send_back_the_report_of_a_newer_agent() -> None:
+    request = node_pb2.UpdateNodeRequest()
+    request.node.actual_state.MergeFromString(NEWER)
+    reject_unknown_fields(request)
