@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import ConfigError, ControllerConfig, ParentSection, TlsSection
+from souverix.settings.stored import select_known_fields
 
 FILE_NAME = "moved.json"
 
@@ -47,7 +48,7 @@ def read_moves(data_dir: Path) -> list[PastMove]:
 def decode_moves(data: bytes, path: Path) -> list[PastMove]:
     """Parses the contents of `moved.json`. `path` is used in the error message. Raises `ConfigError`."""
     try:
-        return [PastMove(**entry) for entry in json.loads(data)]
+        return [PastMove(**select_known_fields(PastMove, entry)) for entry in json.loads(data)]
     except (ValueError, TypeError) as error:
         raise ConfigError(f"{path} is corrupt; restore it from a backup or copy it from another replica") from error
 

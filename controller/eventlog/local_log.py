@@ -10,6 +10,7 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.encoding import decode_head
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import Head
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import write_durably
 
 #: Names of the local stores in `data_dir`.
@@ -55,7 +56,7 @@ class MovedLog:
     def read(cls, data_dir: Path) -> MovedLog | None:
         """Reads the marker, or returns None if the log has not been moved. Raises `LogCorrupt`."""
         try:
-            return cls(**json.loads((data_dir / MOVED_FILE).read_bytes()))
+            return cls(**select_known_fields(cls, json.loads((data_dir / MOVED_FILE).read_bytes())))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, TypeError) as error:

@@ -21,6 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controller.eventlog.etcd.access import TlsFiles
 from souverix.dial.proxies import parse_ip, split_host_port
+from souverix.settings.stored import select_known_fields
 from souverix.trust.certificates import to_pem
 from souverix.trust.durable_files import write_durably
 from souverix.trust.keys import TlsKey, new_tls_key
@@ -58,7 +59,7 @@ class Membership:
         Raises `OSError`, `ValueError`.
         """
         try:
-            return cls(**json.loads((directory / MEMBERSHIP_FILE).read_bytes()))
+            return cls(**select_known_fields(cls, json.loads((directory / MEMBERSHIP_FILE).read_bytes())))
         except FileNotFoundError:
             return None
 

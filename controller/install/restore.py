@@ -253,3 +253,5 @@ def _print_file_notes(restore_result: RestoreResult) -> None:
         click.echo(f"  {file.setting}: kept the existing file {file.path}")
     for file in (entry for entry in restore_result.missing_files if not os.path.lexists(entry.path)):
         click.echo(f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually")
+    for name in sorted(restore_result.unknown_members):
+        click.echo(f"  {name}: not restored, because only a newer release can read this part of the backup")

@@ -51,6 +51,7 @@ from controller.eventlog.witness import (
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import write_durably
 
 #: Interval between witness updates. Each update costs an fsync, and a restore usually loses more than one second of
@@ -263,7 +264,7 @@ class IncarnationFile:
     def load(self) -> StoredIncarnation:
         """Returns the file's content. The incarnation is empty if there is no file."""
         try:
-            return StoredIncarnation(**json.loads(self._path.read_text()))
+            return StoredIncarnation(**select_known_fields(StoredIncarnation, json.loads(self._path.read_text())))
         except FileNotFoundError:
             return StoredIncarnation()
 

@@ -4,12 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
 
 from controller.eventlog.errors import Fenced, LogRequestRejected, LogUnavailable
 from controller.eventlog.port import Leadership, Log
 from controller.replica.journal import Journal
 
 _log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+
+
+def parse_record(kind: type[M], name: str, record: bytes) -> M:
+    """Parses a metadata record, or returns an empty message if another release has stored it in another format.
+
+    Records are stored on a best-effort basis, so their readers can start over. Failing would repeat on every attempt.
+    """
+    try:
+        return kind.FromString(record)
+    except DecodeError:
+        _log.warning("ignoring a record in an unsupported format; it will be replaced", extra={"record": name})
+        return kind()
 
 
 class DurableRecord:

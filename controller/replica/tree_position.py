@@ -16,6 +16,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.readmodel.changes import Changes
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ def check_parent(config: ControllerConfig, state: FederationState) -> None:
 def position_problems(config: ControllerConfig) -> Iterator[str]:
     """Yields an error message if the configured parent differs from the parent cached in the data directory."""
     try:
-        position = TreePosition(**json.loads(_position_path(config).read_bytes()))
+        position = TreePosition(**select_known_fields(TreePosition, json.loads(_position_path(config).read_bytes())))
     except (OSError, ValueError, TypeError):
         return
     if position.domain != config.controller.domain:

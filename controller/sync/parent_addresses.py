@@ -45,10 +45,13 @@ class ParentAddresses:
             record = await self._replica.log.get_record(RECORD_NAME)
         except LogError:
             return  # Keep using the previously loaded addresses.
-        stored = json.loads(record or "{}")
-        if not self._change_event.is_set():
-            is_current = stored.get("configured") == self._configured
-            self._learned = stored["learned"] if is_current else []
+        if self._change_event.is_set():
+            return
+        try:
+            stored = json.loads(record)
+            self._learned = stored["learned"] if stored["configured"] == self._configured else []
+        except (ValueError, LookupError, TypeError):
+            self._learned = []  # The record is missing or has another format. The parent advertises them again.
 
     def learn(self, advertised_addresses: ReplicaAddresses, route: Route) -> None:
         """Updates the learned addresses from an advertisement that the parent sent over `route`."""

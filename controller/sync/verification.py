@@ -16,7 +16,7 @@ from controller.errors.exceptions import JournalClosed, ServiceError
 from controller.eventlog.errors import LogError
 from controller.fleet.attention.signals import StateMismatch
 from controller.replica.children import is_child_controller
-from controller.replica.durable_record import DurableRecord
+from controller.replica.durable_record import DurableRecord, parse_record
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver, wall_ms
@@ -176,7 +176,7 @@ class StateVerifier:
         log = self._replica.log
         with self._replica.changes.listen(self._on_commit):
             index = DurableRecord(log, journal, _INDEX_RECORD)
-            stored_peers = set(filter(self._find_scope, (await index.load()).decode().split()))
+            stored_peers = set(filter(self._find_scope, (await index.load()).decode(errors="replace").split()))
             for peer in sorted(stored_peers):
                 await self.load(peer)
             while await self._has_unstored_peers.wait():
@@ -194,7 +194,7 @@ class StateVerifier:
         verification, token = self.get(peer), self._replica.journal().fencing_token
         if self._loaded_tokens.get(peer) != token and (scope := self._find_scope(peer)):
             record = await self._replica.log.get_record(_get_record_name(peer))
-            stored = StoredVerification.FromString(record)
+            stored = parse_record(StoredVerification, _get_record_name(peer), record)
             if stored.generation != self._get_generation(peer):
                 stored.Clear()
             verification.update_sections(scope)

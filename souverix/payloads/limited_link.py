@@ -17,6 +17,7 @@ from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadPostponed
 from souverix.payloads.files import PayloadChunks, run_disk_io
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta
 
@@ -124,10 +125,10 @@ def read_usage(directory: Path) -> LinkUsage:
     """Reads the saved link usage. Returns zero usage if the file is missing or unreadable."""
     file = directory / FILE_NAME
     try:
-        day, carried_bytes, wait_reason = json.loads(file.read_bytes()).values()
+        day, carried_bytes, wait_reason = select_known_fields(LinkUsage, json.loads(file.read_bytes())).values()
         return LinkUsage(str(day), int(carried_bytes), str(wait_reason))
     except FileNotFoundError:
         return LinkUsage()
-    except (OSError, ValueError, AttributeError, TypeError) as error:
+    except (OSError, ValueError, TypeError) as error:
         _log.warning("failed to read the uplink usage file", extra={"path": str(file), "error": str(error)})
         return LinkUsage()

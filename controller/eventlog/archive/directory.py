@@ -28,6 +28,7 @@ from controller.eventlog.archive.segment import (
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import list_temporary_files, sync_directory, write_durably
 
 SUFFIX = ".segment"
@@ -174,7 +175,7 @@ class PruningProgress:
     def read(cls, directory: Path, nonce: bytes) -> PruningProgress:
         """Read the progress of the log identified by `nonce`, defaulting to no progress. Raises OSError."""
         try:
-            return cls(**json.loads(_progress_path(directory, nonce).read_bytes()))
+            return cls(**select_known_fields(cls, json.loads(_progress_path(directory, nonce).read_bytes())))
         except (FileNotFoundError, ValueError, TypeError):
             return cls()
 

@@ -33,6 +33,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from federation.errors import InvalidField
 from federation.sync.backoff import Backoff
+from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
@@ -69,6 +70,8 @@ def encode_audit_entry(entry: audit_pb2.AuditEntry) -> bytes:
     """
     entry_id = f"{entry.domain}/{entry.controller}/{entry.incarnation}/{entry.sequence}"
     document: dict[str, Any] = {"id": entry_id, **MessageToDict(entry)}
+    if has_unknown_fields(entry):
+        document["incomplete"] = True  # A newer controller wrote the entry.
     text = json.dumps(document)
     if len(text) > MAX_MESSAGE_BYTES - _HEADER_BYTES:
         record = document["record"]
@@ -118,8 +121,10 @@ class AuditExport:
         )
         try:
             AuditFollower(self._replica, request, is_always_visible)
-        except (InvalidField, ServiceError):
-            request.ClearField("resume_token")  # The token is from a replaced or rolled-back log.
+        except (InvalidField, ServiceError) as error:
+            # The token is from another release, or from a replaced or rolled-back log.
+            _log.warning("cannot resume the audit export; resending from the oldest entry", extra={"error": str(error)})
+            request.ClearField("resume_token")
         while True:
             await self._follow(request, record)
 

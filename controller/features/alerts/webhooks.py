@@ -31,7 +31,7 @@ from controller.features.attention.items import ItemReader, is_status_known
 from controller.features.attention.marks import MarkState
 from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import KIND_NAMES
-from controller.replica.durable_record import DurableRecord
+from controller.replica.durable_record import DurableRecord, parse_record
 from controller.replica.journal import Journal
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
@@ -131,7 +131,7 @@ class Webhook:
     async def run(self, journal: Journal) -> None:
         """Sends messages until cancelled. Raises `LogUnavailable` if the persisted delivery state cannot be read."""
         record = DurableRecord(self._replica.log, journal, self.name)
-        webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
+        webhook_record = parse_record(receivers_pb2.WebhookRecord, self.name, await record.load())
         announcements = self._announcements = Announcements(webhook_record, self._settings.delay_s)
         failure_count, next_attempt_s, logged_error = 0, 0.0, ""
         proxy_options = httpx_options(self._settings.url, os.environ)

@@ -51,6 +51,8 @@ class RestoreResult:
     existing_files: list[ReferencedFile] = field(default_factory=list)
     #: Referenced files that are neither on disk nor in the backup.
     missing_files: list[ReferencedFile] = field(default_factory=list)
+    #: The archive's top-level files and directories that this release does not restore.
+    unknown_members: set[str] = field(default_factory=set)
 
 
 def verify_backup(reader: BackupReader, progress: ProgressCallback) -> bytes | None:
@@ -189,6 +191,8 @@ class _BackupExtractor:
             destination = self._files_by_setting.get(name.removeprefix(FILES))
             if destination is not None:
                 self._put_file(destination, member.content(MAX_FILE_BYTES))
+        else:
+            self._result.unknown_members.add(name.partition("/")[0])
 
     def _put_payload(self, digest: str, member: BackupMember) -> None:
         stored_payload = self._payloads.stat(digest)

@@ -39,7 +39,8 @@ class OutageRecorder:
     async def run(self, journal: Journal) -> None:
         """Records any outage that preceded this leader's election, then stores heartbeats until cancelled."""
         heartbeat = DurableRecord(self._replica.log, journal, "sign-of-life")
-        last_ms, now_ms = int(await heartbeat.load() or 0), wall_clock_ms()
+        record, now_ms = await heartbeat.load(), wall_clock_ms()
+        last_ms = int(record) if record.isdigit() else 0  # The record can be missing, or have another format.
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:
             identity = journal.identity
             outage = facts_pb2.ControllerOutage(start_time=timestamp(last_ms), end_time=timestamp(now_ms))

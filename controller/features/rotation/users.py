@@ -7,14 +7,12 @@ log, so it survives restarts and failovers without being replicated to other con
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
-
-from google.protobuf.message import DecodeError
 
 from controller.auth.identities import ClientIdentity
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Leadership
+from controller.replica.durable_record import parse_record
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -73,12 +71,11 @@ class UserTracker:
     async def run(self, journal: Journal) -> None:
         """Loads the persisted record, then saves it after every change until cancelled."""
         log = self._replica.log
-        with contextlib.suppress(DecodeError):
-            for name, user in KnownUsers.FromString(await log.get_record(RECORD_NAME)).users.items():
-                recent_entry = self._users.pop(name, None)
-                self._users[name] = user
-                if recent_entry is not None:
-                    self._store_if_newer(name, recent_entry)
+        for name, user in parse_record(KnownUsers, RECORD_NAME, await log.get_record(RECORD_NAME)).users.items():
+            recent_entry = self._users.pop(name, None)
+            self._users[name] = user
+            if recent_entry is not None:
+                self._store_if_newer(name, recent_entry)
         self.is_loaded = True
         try:
             while True:

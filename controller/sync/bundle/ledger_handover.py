@@ -14,6 +14,7 @@ from controller.eventlog.errors import LogError
 from controller.eventlog.port import Leadership
 from controller.fleet.revisions.sites import has_manual_link
 from controller.replica.children import get_child_controllers
+from controller.replica.durable_record import parse_record
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.sync.bundle.ledger import BundleLedger
@@ -63,8 +64,9 @@ class LedgerHandover:
     async def _load(self, peer: str) -> Leadership:
         token = self._replica.journal().fencing_token
         if self._loaded_tokens.get(peer) != token:
-            if record := await self._replica.log.get_record(_get_record_name(peer)):
-                entry = bundle_pb2.LedgerPeer.FromString(record)
+            name = _get_record_name(peer)
+            entry = parse_record(bundle_pb2.LedgerPeer, name, await self._replica.log.get_record(name))
+            if entry.controller:
                 await asyncio.to_thread(self.ledger.merge, entry)
             self._loaded_tokens[peer] = token
         return Leadership(token)

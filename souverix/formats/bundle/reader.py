@@ -192,9 +192,10 @@ def _read_signed_manifest(file: BinaryIO) -> bytes:
         raise InvalidBundle(BundleErrorReason.NOT_A_BUNDLE, "the file has no bundle header")
     version = header[len(MAGIC)]
     if version != VERSION:
+        remedy = "upgrade the importing side" if version > VERSION else "upgrade its exporter, and export it again"
         raise InvalidBundle(
             BundleErrorReason.VERSION_UNKNOWN,
-            f"unsupported bundle format version {version}; this release reads version {VERSION}",
+            f"unsupported bundle format version {version}; this release reads version {VERSION}; {remedy}",
         )
     size = int.from_bytes(header[len(MAGIC) + 1 :], "big")
     if size > MAX_MANIFEST_BYTES:

@@ -11,6 +11,7 @@ from souverix.node.helm.cluster import Cluster
 from souverix.node.helm.errors import CommandFailed, Unavailable
 from souverix.node.helm.objects import HOOK, Object, annotation_of
 from souverix.node.helm.ownership import owner_of
+from souverix.settings.stored import select_known_fields
 from souverix.trust.durable_files import write_durably
 
 COMPONENT_LABEL = "souverix"
@@ -116,7 +117,10 @@ class ReceiptStore:
     def read(self) -> Receipt:
         """Returns the receipt. A missing or corrupt receipt counts as empty, which leads to a repair."""
         try:
-            return Receipt(**json.loads(self._file.read_bytes()), crds=json.loads(self._crd_file.read_bytes()))
+            return Receipt(
+                **select_known_fields(Receipt, json.loads(self._file.read_bytes())),
+                crds=json.loads(self._crd_file.read_bytes()),
+            )
         except (FileNotFoundError, ValueError, TypeError):
             return Receipt()
 

@@ -12,7 +12,7 @@ from souverix.dial.routes import Route
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.settings.addresses import Address
-from souverix.settings.declaration import from_table
+from souverix.settings.stored import from_stored_table
 from souverix.trust.durable_files import write_durably
 from souverix.v1.replica_pb2 import ReplicaAddresses
 
@@ -94,7 +94,7 @@ class AddressBook:
         if not self._settings.state_dir:
             return default_addresses
         try:
-            stored_addresses = from_table(_StoredAddresses, json.loads(self._path.read_bytes()))
+            stored_addresses = from_stored_table(_StoredAddresses, json.loads(self._path.read_bytes()))
         except (FileNotFoundError, NotADirectoryError):
             return default_addresses
         except (OSError, ValueError, TypeError) as error:

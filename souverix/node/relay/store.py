@@ -74,7 +74,7 @@ class RelayStore:
         row = database.row("SELECT relay, source FROM relay")
         if row is None:
             self.source = secrets.token_hex(16)
-            database.write("INSERT INTO relay VALUES (?, ?)", relay, self.source)
+            database.write("INSERT INTO relay (relay, source) VALUES (?, ?)", relay, self.source)
         elif row["relay"] != relay:
             raise StateDirUnusable(
                 f"the state directory belongs to relay {row['relay']}, not to {relay}; use a different --state-dir"
@@ -99,7 +99,7 @@ class RelayStore:
         with self._database.transaction():
             for node, welcome in welcomes:
                 self._database.write(
-                    "INSERT INTO welcome VALUES (?, ?, ?) ON CONFLICT (node) DO UPDATE SET "
+                    "INSERT INTO welcome (node, source, welcome) VALUES (?, ?, ?) ON CONFLICT (node) DO UPDATE SET "
                     "source = excluded.source, welcome = excluded.welcome",
                     node,
                     welcome.source,
@@ -131,7 +131,8 @@ class RelayStore:
                         break
                     batch_bytes = stored_batch.batch.SerializeToString()
                     self.buffered_bytes += len(batch_bytes) * self._database.write(
-                        "INSERT INTO kept VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET last = excluded.last, "
+                        "INSERT INTO kept (node, source, last, reports, time_us, batch) VALUES (?, ?, ?, ?, ?, ?) "
+                        "ON CONFLICT DO UPDATE SET last = excluded.last, "
                         "reports = excluded.reports, time_us = excluded.time_us, batch = excluded.batch "
                         "WHERE excluded.last > last",
                         stored_batch.node,

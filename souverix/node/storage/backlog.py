@@ -77,8 +77,8 @@ class Backlog:
             )
             entry = self._database.query_int("SELECT last_insert_rowid()")
             for chunk in chunks.items():
-                self._database.write("INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk)
-                self._database.write("INSERT INTO report_chunk VALUES (?, ?)", entry, chunk[0])
+                self._database.write("INSERT INTO chunk (digest, data) VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk)
+                self._database.write("INSERT INTO report_chunk (entry, digest) VALUES (?, ?)", entry, chunk[0])
             dropped_count = self._evict()
             self._database.update_node(self._node, superseded=self.superseded + dropped_count)
         self.waiting = self._count()

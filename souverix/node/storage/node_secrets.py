@@ -21,8 +21,8 @@ import rfc8785
 
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.tmpfs import tmpfs_subdirectory
-from souverix.settings.declaration import from_table
 from souverix.settings.escaping import escape_for_env_file, escape_for_shell
+from souverix.settings.stored import from_stored_table
 from souverix.trust import secret_values
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
 
@@ -116,7 +116,7 @@ class NodeSecrets:
     def read_wrapped_keys(self) -> WrappedKeys | None:
         """Returns the TPM-wrapped keys, or None if the node has never used a TPM. Raises SecretUnreadable."""
         try:
-            return from_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
+            return from_stored_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
         except FileNotFoundError:
             return None
         except (OSError, ValueError, TypeError) as error:

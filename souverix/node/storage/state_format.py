@@ -10,7 +10,7 @@ from souverix.node.errors import StateDirUnusable
 STATE_FORMAT = DirectoryFormat(
     version=3, data_files=("agent.db", "relay.db"), start_over="enroll this machine again with `souverix-node join`"
 )
-"""After the first release, new tables and nullable columns must not bump the version, so that the old agent can start
+"""New tables and nullable columns must not bump the version, so that the old agent can start
 after a failed update.
 """
 

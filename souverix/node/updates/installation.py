@@ -22,7 +22,7 @@ from souverix.node.updates.declaration import ComponentSettings, UpdaterServiceS
 from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.node.updates.updater import CallResult, run_updater
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVALS, REMOVED
-from souverix.settings.declaration import from_table
+from souverix.settings.stored import from_stored_table
 from souverix.trust.durable_files import write_durably
 
 #: The entries created by the `files` updater and by templates. Everything else is application data.
@@ -75,7 +75,7 @@ class Installation:
         if problem := find_unsafe_permissions(self._file, os.geteuid()):
             raise ValueError(problem)
         try:
-            return from_table(ReleaseSetups, json.loads(self._file.read_bytes()))
+            return from_stored_table(ReleaseSetups, json.loads(self._file.read_bytes()))
         except (ValueError, TypeError) as error:
             raise ValueError(f"{self._file} is corrupt: {error}") from error
 

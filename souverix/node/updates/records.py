@@ -12,7 +12,7 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, is_dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -20,7 +20,8 @@ from typing import Annotated, Any, TypeVar
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
-from souverix.settings.declaration import Rule, from_table, get_field_types, split_annotation
+from souverix.settings.declaration import Rule
+from souverix.settings.stored import from_stored_table
 from souverix.trust.durable_files import write_durably
 
 T = TypeVar("T")
@@ -505,18 +506,4 @@ def parse_record(content: bytes, kind: type[T], file: Path) -> T:
     table: Any = json.loads(content)
     if not isinstance(table, dict):
         raise ValueError(f"{file} does not contain a JSON object")
-    return from_table(kind, _without_unknown_fields(kind, table), f"{file}: ")
-
-
-def _without_unknown_fields(type_hint: Any, value: Any) -> Any:
-    """Returns parsed JSON without the fields that the type `type_hint` does not declare, at any depth."""
-    kind, item_types, _ = split_annotation(type_hint)
-    if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
-        return {
-            name: _without_unknown_fields(field_type, value[name])
-            for name, field_type in get_field_types(kind).items()
-            if name in value
-        }
-    if kind is tuple and isinstance(value, list):
-        return [_without_unknown_fields(item_types[0], item) for item in value]
-    return value
+    return from_stored_table(kind, table, f"{file}: ")

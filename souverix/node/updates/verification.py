@@ -47,6 +47,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.settings.declaration import from_table
+from souverix.settings.stored import from_stored_table
 from souverix.trust.durable_files import write_durably
 
 MAX_RECENT = 3
@@ -353,7 +354,7 @@ class ReleaseGate:
         accepted_successions: tuple[str, ...] = ()
         try:
             with contextlib.suppress(FileNotFoundError):
-                ledger = from_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
+                ledger = from_stored_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
             self._ledger = ledger
             with contextlib.suppress(FileNotFoundError):
                 accepted_successions = parse_successions(self._accepted_file.read_bytes())

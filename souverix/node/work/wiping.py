@@ -35,7 +35,7 @@ from souverix.node.updates.installation import purge_all
 from souverix.node.updates.records import RUNNING_FILE
 from souverix.node.updates.updater import kill_orphans
 from souverix.node.work.decommissioning import DecommissionHooks
-from souverix.settings.declaration import from_table
+from souverix.settings.stored import from_stored_table
 from souverix.tasks import first_done
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import wiped_message
@@ -218,7 +218,7 @@ def _read_order(state_dir: Path) -> StoredWipeOrder:
     """Reads the stored wipe order. Raises StateDirUnusable."""
     file = state_dir / WIPE_FILE
     try:
-        return from_table(StoredWipeOrder, json.loads(file.read_bytes()))
+        return from_stored_table(StoredWipeOrder, json.loads(file.read_bytes()))
     except (OSError, ValueError) as error:
         raise StateDirUnusable(f"{file} cannot be read: {error}") from error
 

@@ -28,8 +28,8 @@ from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import ComponentRecord, MeasuredFiles, Measurement, Target, Update
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
 from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, NODE_LABELS, select_labels
-from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
+from souverix.settings.stored import from_stored_table
 from souverix.templates.rendering import RendererFailed, render
 from souverix.trust.durable_files import list_temporary_files, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
@@ -89,7 +89,7 @@ class ConfigFiles:
         self._journal = _Journal(directory=settings.config_directory)
         if self._file.exists():
             try:
-                stored_journal = from_table(
+                stored_journal = from_stored_table(
                     _Journal, _map_generations(json.loads(self._file.read_bytes()), self._decrypt_generation)
                 )
             except (ValueError, TypeError, KeyError):  # The error message could contain a secret.

@@ -45,3 +45,10 @@ def test_oversized_entry_is_truncated_and_flagged() -> None:
     document = json.loads(message[message.index(b"{") :])
     assert document["shortened"]
     assert document["record"]["action"] == "test"
+
+
+def test_entry_of_a_newer_release_is_flagged() -> None:
+    newer_entry = entry(action="test")
+    assert b"incomplete" not in encode_audit_entry(newer_entry)
+    newer_entry.record.MergeFromString(b"\xf8\x7c\x01")
+    assert b'"incomplete": true' in encode_audit_entry(newer_entry)
