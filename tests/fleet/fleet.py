@@ -68,7 +68,7 @@ async def _serve_controller(settings_file: Path) -> None:
     await app.serve(load_config(settings_file), settings_file)
 
 
-async def _serve_agent(settings_file: Path) -> None:
+async def serve_agent(settings_file: Path) -> None:
     await run_node(load_settings(settings_file, {}, *AGENT_REQUIRES), settings_file)
 
 
@@ -317,7 +317,7 @@ class Fleet:
         """Enrolls a node at `controller`, or at the root, and starts its agent, which dials `relay` if given."""
         controller = controller or self.root
         upstream = relay or controller
-        node = Host(name, self.directory / name, _serve_agent, upstream)
+        node = Host(name, self.directory / name, serve_agent, upstream)
         token = controller.create_token("--node", name, *token_options)
         files = ("--config", node.settings_file, "--state-dir", node.data_dir)
         run_command(souverix_node, ("join", token, *files, "--controller", upstream.address))
