@@ -53,6 +53,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
 from souverix.files import write_durably
+from souverix.settings.stored import select_known_fields
 
 #: Interval between last seen head updates. Each update costs an fsync, and a restore usually loses more than one second
 #: of commits.
@@ -270,7 +271,7 @@ class IncarnationFile:
     def load(self) -> StoredIncarnation:
         """Returns the file's content. The incarnation is empty if there is no file."""
         try:
-            return StoredIncarnation(**json.loads(self._path.read_text()))
+            return StoredIncarnation(**select_known_fields(StoredIncarnation, json.loads(self._path.read_text())))
         except FileNotFoundError:
             return StoredIncarnation()
 

@@ -48,6 +48,7 @@ from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.settings.declaration import from_table
+from souverix.settings.stored import from_stored_table
 
 MAX_RECENT = 3
 """Number of releases that count as recently run: the active release and two predecessors."""
@@ -351,7 +352,7 @@ class ReleaseGate:
         accepted_rotations: tuple[str, ...] = ()
         try:
             with contextlib.suppress(FileNotFoundError):
-                ledger = from_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
+                ledger = from_stored_table(_Ledger, json.loads(self._ledger_file.read_bytes()))
             self._ledger = ledger
             with contextlib.suppress(FileNotFoundError):
                 accepted_rotations = parse_rotations(self._accepted_file.read_bytes())
