@@ -4,3 +4,9 @@ from importlib import metadata
 
 #: Read at import, because a command that drops root privileges may no longer be able to read the installation.
 VERSION = metadata.version("souverix-control-plane")
+
+#: The highest `feature_level` in the schema that this build understands. 0.1.0 has level 1, and each release adds one.
+FEATURE_LEVEL = 1
+
+#: The number of releases by which controllers that exchange events may differ.
+MAX_SKEW_LEVELS = 3
