@@ -90,6 +90,12 @@ class RestoreProofRequired(WrongState):
     reason = "RESTORE_PROOF_REQUIRED"
 
 
+class VersionSkew(WrongState):
+    """A controller is too old to understand the data that the write adds, replaces or depends on."""
+
+    reason = "VERSION_SKEW"
+
+
 class NotVerified(WrongState):
     """The artifact to run is not verified. Sign it, trust its signer, or relax the policy."""
 

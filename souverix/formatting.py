@@ -138,6 +138,11 @@ def enum_field_name(message: Any, field: str) -> str:
     return enum_name(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))
 
 
+def format_build(build: Any) -> str:
+    """Formats a `Build`, as in "0.1.0, level 1", or returns "unknown" for an empty message."""
+    return f"{build.version}, level {build.feature_level}" if build.feature_level else "unknown"
+
+
 def format_node_verification(component: Any) -> str:
     """Describes how a node verified a component's release signature, including the pinned signers that it used."""
     if not component.HasField("verification"):

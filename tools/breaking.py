@@ -9,11 +9,19 @@ from __future__ import annotations
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pool import DescriptorPool
+
+from federation.events.features import get_declared_level
 from federation.rules.acceptance import GRANTING_ASPECTS
 from federation.state.state import ACCUMULATING_ASPECTS
 from federation.writes.proposal import CLOSING_ASPECTS
+from souverix.internal.v1.event_pb2 import Event
+from souverix.version import FEATURE_LEVEL
 
 ROOT = Path(__file__).resolve().parent.parent
 BASELINE = "proto/BASELINE"
@@ -34,6 +42,28 @@ def _git(*arguments: str) -> bytes:
     return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
 
 
+def find_unmarked_additions(baseline: FileDescriptorSet, level: int) -> Iterator[str]:
+    """Yields the fields and enum values that events have gained since `baseline`, and that do not declare `level`."""
+    pool: Any = DescriptorPool()
+    for file in baseline.file:
+        pool.Add(file)
+    pending: list[tuple[Any, Any]] = [(pool.FindMessageTypeByName(Event.DESCRIPTOR.full_name), Event.DESCRIPTOR)]
+    visited = set()
+    while pending:
+        old, new = pending.pop()
+        if old is None or new is None or new in visited:
+            continue
+        visited.add(new)
+        is_message = hasattr(new, "fields")
+        old_elements = old.fields_by_number if is_message else old.values_by_number
+        for element in new.fields if is_message else new.values:
+            previous = old_elements.get(element.number)
+            if previous is None and get_declared_level(element) != level:
+                yield f"{new.name}.{element.name}"
+            elif previous is not None and is_message:
+                pending += [(previous.message_type, element.message_type), (previous.enum_type, element.enum_type)]
+
+
 def main() -> int:
     """Compares the contract with the baseline. Returns 0 if it is compatible. Raises `CalledProcessError`."""
     if not (ROOT / BASELINE).exists():
@@ -50,6 +80,10 @@ def main() -> int:
         subprocess.run(["tar", "-x", "-C", baseline], input=archive, check=True)
         buf = subprocess.run(["buf", "breaking", "--against", baseline], cwd=ROOT, check=False)
         known = Path(baseline, "proto/souverix/internal/v1/event.proto").read_text()
+        image = subprocess.check_output(["buf", "build", "--as-file-descriptor-set", "-o", "-", baseline])
+    if unmarked := sorted(find_unmarked_additions(FileDescriptorSet.FromString(image), FEATURE_LEVEL)):
+        print(f"{', '.join(unmarked)}: added since the baseline, but not declared with feature level {FEATURE_LEVEL}")
+        return 1
     early = sorted(each for each in DECIDING - ONLY_READ if f" {each} = " not in known)
     if early:
         print(

@@ -9,6 +9,7 @@ from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, committed_state, exists
 from federation.events import aspects
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.v1 import access_pb2
@@ -44,7 +45,8 @@ def read_bindings(state_view: StateView) -> Iterator[tuple[str, Grant]]:
         if winning_write is None or not exists(state_view, domain, subject):
             continue
         spec = winning_write.body()
-        if int(spec.role) not in BINDABLE_ROLES:
+        # An unknown field could restrict the grant, for example to a period of time.
+        if int(spec.role) not in BINDABLE_ROLES or not is_understood(spec):
             continue
         for member in spec.members:
             yield member, Grant(Role(spec.role), domain, f"domains/{domain}/{subject}")

@@ -51,6 +51,8 @@ class Caller(NamedTuple):
     unproven_at: str = ""
     #: Whether a read must fail instead of returning data that may be stale.
     requires_current: bool = False
+    #: Whether the caller accepts that older controllers will not understand a write.
+    allows_version_skew: bool = False
 
     def require_restore_proof(self, action: str) -> None:
         """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import enum
-
+from controller.fleet.skew.enums import OpenEnum
 from souverix.v1 import options_pb2
 
 
-class Role(enum.IntEnum):
+class Role(OpenEnum):
     """A user role. `ANYBODY` requires no role binding. The numbers are not ranks, so compare with `includes`."""
 
     ANYBODY = 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 import hashlib
 
 from controller.fleet.lifecycle.evidence import is_stable
+from controller.fleet.skew.unknown_data import list_unknown_features
 from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, PLACEMENT
 from federation.events.codec import Write
 from federation.state.state import FederationState
@@ -38,14 +39,17 @@ MAY_NEED_REVIEW = 64
 #: The node has been deleted, and its last inventory refers to blobs.
 HAD_BLOBS = 128
 
+#: The subject has a field, enum value or event type from a later release.
+HAS_UNKNOWN_DATA = 256
+
 #: The node index has no row for a node that was deleted or has moved away. The remaining bits of its flags therefore
 #: contain a hash of its blob references, so that nodes with the same blobs can be grouped without reading them.
-BLOBS_HASH_SHIFT = 8
+BLOBS_HASH_SHIFT = 9
 
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
     """Computes a subject's flags. The subject must have no concurrent values."""
-    flags = 0
+    flags = HAS_UNKNOWN_DATA if list_unknown_features(aspects) else 0
     if enrollment := aspects.get(ENROLLMENT):
         record = enrollment[0].body_as(ENROLLMENT)
         has_new_keys = record.tpm.case in (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED)

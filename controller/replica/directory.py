@@ -12,6 +12,7 @@ from itertools import product
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
+from controller.fleet.skew.builds import find_oldest_build
 from controller.replica.replica import Replica
 from souverix.dial.learned_addresses import MAX_REPLICAS
 from souverix.dial.proxies import split_host_port
@@ -39,15 +40,18 @@ class ReplicaDirectory:
             address=config.listen.advertised_address(config.listen.address),
             enrollment_address=config.listen.advertised_address(config.listen.enrollment_address),
             member_address=config.log.member_address,
+            build=replica.build,
         )
 
     async def read(self) -> dict[str, replica_pb2.Replica]:
-        """Returns all replicas, keyed and sorted by ID. Raises `LogError`."""
+        """Returns all replicas, keyed and sorted by ID, and updates the controller's build. Raises `LogError`."""
         records = await self.etcd.records(MAX_REPLICAS) if self.etcd is not None else []
         other_replicas = [
             replica for replica in map(replica_pb2.Replica.FromString, records) if replica.id != self.local_record.id
         ]
         replicas = sorted([self.local_record, *other_replicas[: MAX_REPLICAS - 1]], key=lambda replica: replica.id)
+        # A stopped replica counts, because it can return and become the leader.
+        self._replica.controller_build = find_oldest_build(each.build for each in replicas if each.HasField("build"))
         return {replica.id: replica for replica in replicas}
 
     async def get_live_replicas(self) -> set[str]:

@@ -76,6 +76,8 @@ from souverix.tasks import restart_on_failure, spawn
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.keys import Ed25519Verifier
+from souverix.v1.build_pb2 import Build
+from souverix.version import FEATURE_LEVEL, VERSION
 
 _log = logging.getLogger(__name__)
 
@@ -174,6 +176,10 @@ class Replica:
         self.routes = Routes(self.state, config.controller.domain)
         #: Tracks how far this replica may lag behind the log.
         self.freshness = LogFreshness(self.continuity.read_head, self.state, self.changes, lambda: self.is_leader)
+        #: The software that this process runs.
+        self.build = Build(version=VERSION, feature_level=FEATURE_LEVEL)
+        #: The build of this controller's oldest replica, or None until the replica registry has been read.
+        self.controller_build: Build | None = None
         self.writer = Writer(
             self.state,
             self.journal,
@@ -183,6 +189,7 @@ class Replica:
             telemetry,
             self.authorizer,
             WriteArrivalWaiter(self.state, self.changes),
+            lambda: self.controller_build,
         )
         #: Identifies the log; set once the log is open.
         self.log_nonce = b""

@@ -20,6 +20,7 @@ from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRou
 from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.provenance import Author, derive_provenance
+from controller.fleet.skew.admission import check_version_skew
 from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
@@ -36,6 +37,7 @@ from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Proposal
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
+from souverix.v1.build_pb2 import Build
 
 #: Maximum length of a request_id. UUIDs and hashes fit easily.
 MAX_REQUEST_ID_BYTES = 128
@@ -171,8 +173,10 @@ class Writer:
         telemetry: Telemetry = NOOP_TELEMETRY,
         authorizer: Authorizer | None = None,
         arrivals: WriteArrivalWaiter | None = None,
+        get_own_build: Callable[[], Build | None] = lambda: None,
     ) -> None:
         self._arrivals = arrivals
+        self._get_own_build = get_own_build
         self._authorizer = authorizer
         self._telemetry = telemetry
         self._state = state
@@ -314,6 +318,8 @@ class Writer:
             ),
         )
         call.decide(context)
+        has_override = call.caller.allows_version_skew
+        details |= check_version_skew(proposal, savepoint, self._get_own_build(), has_override=has_override)
         drafts = proposal.drafts_since(savepoint)
         closed_conflicts = tuple(
             _build_closed_conflict(stream.domain, write) for stream, write in drafts if write.resolves

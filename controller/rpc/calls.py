@@ -59,6 +59,9 @@ CLIENT_METADATA = "souverix-client"
 #: Metadata key for the restore proof.
 RESTORE_PROOF_METADATA = "souverix-restore-proof"
 
+#: Metadata key that overrides the version skew check if its value is "true".
+ALLOW_SKEW_METADATA = "souverix-allow-version-skew"
+
 ANONYMOUS = "user:anonymous"
 
 #: Rate limit and burst for auditing rejected requests, so that a malicious or broken client cannot fill the log. The
@@ -98,6 +101,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         justification=unquote(reason) if reason else "",
         client=str(client) if client in CLIENTS else "api",
         requires_current=READ_MODE_METADATA in metadata,
+        allows_version_skew=metadata.get(ALLOW_SKEW_METADATA) == "true",
     )
 
 

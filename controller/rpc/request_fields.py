@@ -35,7 +35,7 @@ def reject_unknown_fields(request: Message) -> None:
     """Raises `ServiceError` if a client request has unknown top-level fields.
 
     Ignoring them could turn a dry run into a real change, or a historical query into a current one. Unknown fields
-    inside a resource are treated as data, and are stored and replicated.
+    inside a resource are data, which `controller.fleet.skew.admission` checks.
     """
     unknown = UnknownFieldSet(request)
     if unknown and request.DESCRIPTOR.file.package == _CLIENT_PACKAGE:

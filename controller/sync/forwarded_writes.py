@@ -136,6 +136,7 @@ class WriteForwarder:
                     justification=caller.justification,
                     client=caller.client,
                     unproven_at=caller.unproven_at,
+                    allows_version_skew=caller.allows_version_skew,
                 )
             )
         )
@@ -163,6 +164,7 @@ class WriteForwarder:
             justification=forward.justification,
             client=forward.client,
             unproven_at=forward.unproven_at,
+            allows_version_skew=forward.allows_version_skew,
         )
         if self._replica.needs_restore_proof:
             caller = caller._replace(unproven_at=self._replica.config.controller.id)

@@ -113,6 +113,11 @@ class StateDigests:
             sums.winner_sums[key.aspect] -= sums.winners.pop(key, 0)
             sums.unranked.discard(key)
 
+    def has_values(self, domain: str, aspect: Aspect) -> bool:
+        """Returns whether any subject in a domain has a value of `aspect`."""
+        sums = self.sections.get(Section(domain, aspect.lane))
+        return sums is not None and bool(sums.values.get(aspect))
+
     def add_ranking_record(self, domain: str, write: Write) -> None:
         """Records that an event of one of the `RANKING_ASPECTS` was applied."""
         self.sections[Section(domain, Lane.CONTROL)].ranking_records += checksum(write)

@@ -31,6 +31,7 @@ from federation.events.aspects import (
 )
 from federation.events.chain import Verifier, chain_start, is_collapsed, matches_seal
 from federation.events.codec import EventDecoder, Write, stream_from_message
+from federation.events.features import PLACEHOLDER_ASPECTS
 from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
     FIRST_INCARNATION,
@@ -497,6 +498,8 @@ class FederationState:
 
     def _find_wrongly_superseded(self, stream: StreamId, key: Key, merged: Siblings, siblings: Siblings) -> None:
         """Queues or reports the writes that a merge has dropped, although no writer of the `siblings` had seen them."""
+        if key.aspect in PLACEHOLDER_ASPECTS:
+            return  # The writes can be of different event types, which do not supersede each other.
         if self.validity.truncations:
             for masked_write in self.validity.find_masked_writes(stream, merged, siblings):
                 self.reappend_queue.masked_writes[key] = masked_write

@@ -38,6 +38,7 @@ from federation.events.chain import (
     is_pruned,
 )
 from federation.events.codec import context_from_messages, get_event_aspect, stream_from_message
+from federation.events.features import PLACEHOLDER_ASPECTS
 from federation.events.identifiers import Aspect, Origin, StreamId, as_dot
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
@@ -108,7 +109,8 @@ class SupersededEventFinder:
                 aspect = get_event_aspect(stream, event)
             except InvalidWrite:
                 continue
-            if aspect is None or not self._is_expired(stream, event, aspect, time_ms):
+            # Unknown event types share a placeholder, so one could seem to supersede another.
+            if aspect is None or aspect in PLACEHOLDER_ASPECTS or not self._is_expired(stream, event, aspect, time_ms):
                 continue
             key = (domain, event.subject, aspect, writer)
             successor = contexts.get(key, ())

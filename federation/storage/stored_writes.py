@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from federation.errors import CorruptStore
-from federation.events.codec import UNKNOWN_ASPECTS, EventDecoder, Write
+from federation.events.codec import EventDecoder, Write
+from federation.events.features import PLACEHOLDER_ASPECTS
 from federation.events.identifiers import Origin
 from federation.state.table import Aspects
 from souverix.internal.v1 import snapshot_pb2
-
-_UNKNOWN = frozenset(UNKNOWN_ASPECTS.values())
 
 
 def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
@@ -25,7 +24,7 @@ def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
             origin_index = origin_indexes[origin] = len(origin_indexes)
             stored.origins.add(controller=origin.controller, incarnation=origin.incarnation)
         entry = add(origin=origin_index, sequence=write.sequence, event=write.raw)
-        if write.aspect in _UNKNOWN:
+        if write.aspect in PLACEHOLDER_ASPECTS:
             entry.lane = write.aspect.lane
     return stored
 

@@ -8,7 +8,7 @@ from federation.sync.effects import Close
 from federation.sync.settings import SyncSessionSettings
 from souverix.internal.v1 import sync_pb2
 
-#: Supported protocol versions, in order of preference.
+#: Supported protocol versions, in order of preference. A version stays for three releases after its successor appears.
 VERSIONS = (5,)
 
 

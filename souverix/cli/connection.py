@@ -30,7 +30,8 @@ def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
     command_line = settings.maps[0]
     values = {field.name: command_line[field.name] for field in fields(Context) if field.name in command_line}
     values.pop("traceparent", None)  # Specific to one invocation; see `Session.trace`.
-    values.pop("restore_proof", None)  # Never stored in a context.
+    for name in ("restore_proof", "allow_version_skew"):
+        values.pop(name, None)  # Never stored in a context.
     if "timeout" in command_line:
         values["timeout_s"] = duration_seconds(parse_duration(command_line["timeout"]))
     return values

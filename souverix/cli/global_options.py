@@ -118,6 +118,7 @@ _GLOBAL_OPTIONS = {
         "reach its event log, the queried domain, or an ancestor of that domain. By default, "
         "stale reads succeed and report the age of the data."
     ),
+    "--allow-version-skew": "Make a change even if older controllers will not understand it. The override is audited.",
     "--no-color": "Disable coloured output. Equivalent to setting NO_COLOR.",
 }
 

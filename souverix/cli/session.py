@@ -59,6 +59,7 @@ class Session:
             client_context(self._settings),
             traceparent=self.trace,
             restore_proof=self._settings.get("restore_proof", ""),
+            allow_version_skew=self._settings.get("allow_version_skew", False),
         )
 
     @property

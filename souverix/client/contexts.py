@@ -87,6 +87,8 @@ class Context:
     traceparent: str = ""
     #: The output of `souverix-controller restore --print-proof`, without which a restored controller grants no access.
     restore_proof: str = field(default="", repr=False)
+    #: Whether to make writes that older controllers will not understand. Not allowed in the contexts file.
+    allow_version_skew: bool = False
 
     @classmethod
     def load(cls, name: str = "", **overrides: Any) -> Self:
@@ -178,6 +180,7 @@ class Context:
             ("souverix-read", "current" if self.current else ""),
             ("authorization", f"Bearer {token}" if token else ""),
             ("souverix-restore-proof", quote(self.restore_proof.strip(), errors="replace")),
+            ("souverix-allow-version-skew", "true" if self.allow_version_skew else ""),
             *AUDIT_METADATA.get(),
         )
         return tuple(pair for pair in pairs if pair[1])
@@ -223,7 +226,9 @@ class ContextsFile(NamedTuple):
                 "config set-context`",
             )
         types = {
-            field.name: _TYPES[field.type] for field in fields(Context) if field.name not in ("token", "restore_proof")
+            field.name: _TYPES[field.type]
+            for field in fields(Context)
+            if field.name not in ("token", "restore_proof", "allow_version_skew")
         }
         for entry, value in self.contexts[name].items():
             if not isinstance(value, types.get(entry, ())):

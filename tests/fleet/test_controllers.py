@@ -20,9 +20,9 @@ PROPAGATION_TIME_S = 20
 
 
 def rows(at: Controller, user: str = "") -> dict[str, list[str]]:
-    """Returns the table's cells by controller ID, without the VERIFIED column."""
+    """Returns the table's cells by controller ID, without the VERSION and VERIFIED columns."""
     table = read_table(at, user)
-    return {name: [*cells, domains] for name, *cells, _verified, domains in table}
+    return {name: [level, *cells, domains] for name, level, _version, *cells, _verified, domains in table}
 
 
 def verified_column(at: Controller) -> list[str]:
@@ -116,6 +116,7 @@ def test_a_zone_user_sees_neither_the_parent_nor_a_sibling(fleet: Fleet) -> None
             "logKind": "sqlite",
             "leader": "r1",
             "verification": {"verifyTime": ANY},
+            "build": ANY,
         }
     ]
 

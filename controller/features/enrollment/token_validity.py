@@ -14,6 +14,7 @@ from controller.fleet.state_view import get_resource_name
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import JOIN_TOKEN
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.v1 import enrollment_pb2
@@ -59,6 +60,8 @@ def check_token_not_invalidated(replica: Replica, token: str) -> None:
         cause = f"the token was created before {replica.identity.controller} was restored"
     elif predates_revocation(replica.state, domain, parsed_token.subject):
         cause = f"the token was created before {replica.identity.controller} was revoked or rebuilt"
+    elif not is_understood(record.spec):
+        cause = f"the token has settings that {replica.identity.controller} is too old to enforce"
     elif is_orphaned(replica.authorizer, record, domain):
         cause = (
             f"the token was created by {record.create_principal}, who no longer has the "

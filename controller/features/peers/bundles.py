@@ -25,6 +25,7 @@ from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.skew.builds import publish_build
 from controller.nodelink.gauges import GaugePublisher
 from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
@@ -137,6 +138,8 @@ class BundleMethods(ServicePart):
             replica, stores = self._replica, (self._blobs, self._payloads)
             if options.peer.is_parent:
                 await self._gauges.flush(replica.journal())
+            if not request.for_auditors:
+                await replica.journal().submit(partial(publish_build, build=replica.controller_build))
             # The key must match the endorsements in the manifest, even if it changes during the export.
             export = open_exporter(replica, *stores, replica.signer.current, options, self._directory)
             async with export as exporter:

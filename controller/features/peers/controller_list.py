@@ -12,6 +12,7 @@ from controller.auth.authorizer import MAX_ID_LENGTH
 from controller.auth.caller import Caller
 from controller.features.domains.lag_history import Lag
 from controller.features.peers.leaders import find_recorded_leader, find_session_leader
+from controller.fleet.skew.builds import read_build
 from controller.fleet.twin.domain import is_known_domain, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import hops_between
@@ -49,6 +50,9 @@ class ControllerList(ServicePart):
         for controller in reply.controllers:
             if verification := self._links.verifier.describe(controller.id, is_visible):
                 controller.verification.CopyFrom(verification)
+            build = self._replica.controller_build if controller.current else read_build(self._state, controller.domain)
+            if build is not None:
+                controller.build.CopyFrom(build)
         return reply
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:

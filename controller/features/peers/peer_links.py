@@ -1,4 +1,4 @@
-"""Records state changes of sync links as `peer_link` events.
+"""Records state changes of sync links as `peer_link` events, and publishes this controller's build to its peers.
 
 The state machine is in `controller/fleet/connectivity/peer_links.py`. It runs for a link only when a session starts or
 closes, or while a transition is pending.
@@ -15,6 +15,7 @@ from functools import partial
 from controller.features.peers.leaders import find_recorded_leader, find_session_leader, record_leaders
 from controller.fleet.connectivity.peer_links import NextSync, PeerChange, PeerContact, PeerLinks, PeerLinkState
 from controller.fleet.connectivity.spectrum import Thresholds
+from controller.fleet.skew.builds import is_unpublished, publish_build, read_build
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.hops import Hop, get_link_key
 from controller.fleet.twin.progress import find_last_write_ms
@@ -76,12 +77,19 @@ class PeerLinkRecorder:
                     async for hop in iter_in_slices(hops)
                     if (change := self._check_link(peer_links, hop, time.monotonic())) is not None
                 ]
+                await self._publish_build(journal, has_contact=bool(changes or self._sessions))
                 for start in range(0, len(changes), LINKS_PER_COMMIT):
                     batch = changes[start : start + LINKS_PER_COMMIT]
                     await commit(journal, partial(self._write, changes=batch))
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(POLL_INTERVAL_S):
                         await self._links.schedules.synced.wait()
+
+    async def _publish_build(self, journal: Journal, *, has_contact: bool) -> None:
+        """Publishes this controller's build at its first contact with a peer, and whenever the build changes."""
+        state, domain, build = self._replica.state, journal.identity.domain, self._replica.controller_build
+        if is_unpublished(state, domain, build) and (has_contact or read_build(state, domain) is not None):
+            await commit(journal, partial(publish_build, build=build))
 
     async def _record_new_leaders(self, journal: Journal, peers: set[str]) -> None:
         """Records the leaders that have changed among the children in `peers`, unless this is the root."""

@@ -40,8 +40,9 @@ from federation.events import aspects
 from federation.events.identifiers import Key, Origin
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
+from souverix.formatting import enum_field_name
 from souverix.internal.v1.assignment_pb2 import STEP_STATE_SUCCEEDED
-from souverix.v1 import audit_pb2, rollout_pb2
+from souverix.v1 import audit_pb2
 
 #: The maximum time to sleep before rechecking a deadline, in case the wall clock is adjusted.
 MAX_WAIT_S: Final = 60.0
@@ -220,7 +221,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             record = audit_pb2.AuditRecord(
                 action="rollout.progressed",
                 resource=run.name,
-                reason=rollout_pb2.RolloutState.Name(new_record.state),
+                reason=f"ROLLOUT_STATE_{enum_field_name(new_record, 'state') or 'UNSPECIFIED'}",
                 message=new_record.reason,
                 origin=audit_pb2.AUDIT_ORIGIN_ROLLOUT,
                 details={"revision": new_record.revision, "released_waves": str(new_record.released_waves)},

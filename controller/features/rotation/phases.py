@@ -21,9 +21,10 @@ from typing import Final
 
 from cryptography import x509
 
+from controller.fleet.skew.enums import OpenEnum
 from controller.fleet.state_view import timestamp
 from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust, withdraw_compromised
-from federation.errors import WrongState
+from federation.errors import VersionSkew, WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
 from souverix.trust.certificates import MAX_ROOTS, compute_certificate_key_hash, find_issuer, to_der
@@ -31,7 +32,7 @@ from souverix.trust.succession import MAX_SUCCESSIONS
 from souverix.v1 import rotation_pb2
 
 
-class RotationPhase(enum.IntEnum):
+class RotationPhase(OpenEnum):
     """The phase of a rotation. Values match the protobuf enum `RotationPhase`."""
 
     PREPARING = rotation_pb2.ROTATION_PHASE_PREPARING
@@ -157,6 +158,8 @@ def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> Certifica
         steps = " or ".join(
             _format_enum(allowed_step) for from_phase, allowed_step in TRANSITIONS if from_phase is phase
         )
+        if not steps:
+            raise VersionSkew(f"the CA rotation for {domain} is in a phase that needs a newer controller")
         raise WrongState(f"the CA rotation for {domain} is {_format_enum(phase)}; the next step must be {steps}")
     if step == RotationStep.ROLL_BACK and rotation.HasField("compromise_time"):
         raise WrongState(f"cannot roll back: the old key of {domain} is compromised")

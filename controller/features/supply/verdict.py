@@ -26,7 +26,7 @@ from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, re
 from controller.features.supply.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
-from controller.fleet.supply.trust import Signer, SupplyTrust
+from controller.fleet.supply.trust import UNSUPPORTED_POLICY, Signer, SupplyTrust, is_enforceable
 from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
@@ -94,7 +94,9 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     met_requirements = frozenset.intersection(*(proof.requirements for proof in proofs))
     level = min(proof.level for proof in proofs)
     unmet_requirements = sorted(trust.requirements - met_requirements)
-    if unmet_requirements:
+    if not is_enforceable(trust.requirements):
+        evaluation.reject("policy", "REQUIREMENT_MISSING", UNSUPPORTED_POLICY)
+    elif unmet_requirements:
         names = ", ".join(
             enum_name(artifact_pb2.Requirement.DESCRIPTOR, requirement) for requirement in unmet_requirements
         )

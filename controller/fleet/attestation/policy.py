@@ -26,6 +26,7 @@ from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import AttestationEvidence
 from controller.fleet.state_view import StateView, committed_state
 from federation.events.aspects import ATTESTATION_POLICY
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import attestation_pb2
@@ -53,11 +54,13 @@ class EffectiveAttestationPolicy:
     on_failure: int
     #: Maps each boot rule to the topmost domain that sets it.
     boot_rules: Mapping[str, str] = field(default_factory=dict)
+    #: False if a policy has settings from a later release. No statement can then verify a node.
+    is_enforceable: bool = True
 
     @property
     def has_expectations(self) -> bool:
         """Whether the policy checks anything. Nodes are only required to attest if it does."""
-        return bool(self.rules or self.pinned or self.boot_rules)
+        return bool(self.rules or self.pinned or self.boot_rules) or not self.is_enforceable
 
 
 def resolve_attestation_policy(state_view: StateView, domain: str) -> EffectiveAttestationPolicy:
@@ -92,8 +95,10 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
     pinned_registers: set[str] = set()
     intervals, ages = [], []
     action: int = attestation_pb2.FAILURE_ACTION_UNSPECIFIED
+    is_enforceable = True
     for domain, event in events:
         spec = event_pb2.Event.FromString(event).attestation_policy
+        is_enforceable &= is_understood(spec)
         for rule in spec.rules:
             if rule.register in BOOT_RULES and not rule.allowed:
                 boot_rules.setdefault(rule.register, domain)
@@ -115,6 +120,7 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
         max_age_ms,
         action or attestation_pb2.FAILURE_ACTION_ATTENTION,
         boot_rules,
+        is_enforceable,
     )
 
 
@@ -164,8 +170,8 @@ def appraise(
     if findings:
         return AttestationVerdict(AttestationEvidence.CONTRADICTS, measurements, findings)
     checked_registers = expected.pinned | {name for name, _ in expected.rules}
-    if CONFIGURATION in checked_registers and uninspected_components(measurements):
-        # An unknown configuration neither fails nor renews the attestation.
+    if not expected.is_enforceable or (CONFIGURATION in checked_registers and uninspected_components(measurements)):
+        # An unknown rule or configuration neither fails nor renews the attestation.
         return AttestationVerdict(AttestationEvidence.SILENT)
     if not expected.has_expectations:
         return AttestationVerdict(AttestationEvidence.NOT_EVALUATED, measurements)

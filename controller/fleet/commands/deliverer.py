@@ -423,6 +423,8 @@ class Deliverer:
             return
         if is_first_attempt and self._is_blocked(open_delivery):
             yield from self._transition(open_delivery, DeliveryTrigger.NODE_ISOLATED, now_ms)
+        elif not command.is_supported:
+            yield from self._set_wait_reason(open_delivery, "CONTROLLER_TOO_OLD")
         elif is_first_attempt and command.needs_permission and not self._may_change(command, target.node):
             # Add jitter so that the command's targets are not all rechecked at the same time.
             self._schedule_send(open_delivery, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._random())))

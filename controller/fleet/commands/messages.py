@@ -21,6 +21,7 @@ from controller.fleet.state_view import StateView, get_subject_domains, is_retir
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.events.merge import compute_etag
@@ -56,6 +57,8 @@ class CommandForNodes:
     override_domain: str | None = None
     #: The name of the job that issued the command; empty if a user issued it.
     job: str = ""
+    #: False if the command has options from a later release, without which it could do something else.
+    is_supported: bool = True
 
     @property
     def needs_permission(self) -> bool:
@@ -104,6 +107,7 @@ def command_from_fact(domain: str, fact: facts_pb2.CommandFact, timestamp_ms: in
         fact.traceparent,
         fact.override_domain if fact.override_constraints else None,
         fact.job,
+        is_understood(fact),
     )
 
 

@@ -18,6 +18,7 @@ from controller.fleet.domain_rules import find_domain_requiring_hardware_keys, p
 from controller.fleet.state_view import StateView, committed_state, exists, get_authority_table, get_subject_domains
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import DOMAIN_SPEC, ENDORSEMENT_KEY, EXISTENCE, TPM_BINDING, TPM_MANUFACTURER
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.event_pb2 import Event
@@ -223,8 +224,9 @@ def read_manufacturer_cas(state_view: StateView, domain: str, subject: str) -> M
 
 @functools.lru_cache(maxsize=MANUFACTURER_CACHE_SIZE)
 def _parse_manufacturer_cas(raw: bytes) -> ManufacturerCas | None:
+    spec = Event.FromString(raw).tpm_manufacturer
     try:
-        return ManufacturerCas(Event.FromString(raw).tpm_manufacturer.certificates)
+        return ManufacturerCas(spec.certificates) if is_understood(spec) else None
     except ValueError:
         return None  # Written by a controller with different validation rules.
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+from controller.fleet.skew.enums import OpenEnum
 from souverix.internal.v1 import facts_pb2
 from souverix.state_machine import Transition, Transitions
 from souverix.v1 import enrollment_pb2
 
 
-class EnrollmentStage(enum.IntEnum):
+class EnrollmentStage(OpenEnum):
     """The stage of an enrollment. Values match `EnrollmentStage` in the API."""
 
     PENDING = enrollment_pb2.ENROLLMENT_STAGE_PENDING

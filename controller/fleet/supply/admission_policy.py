@@ -15,11 +15,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.supply.platforms import installed_digest, release_contents
 from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
-from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.supply.trust import UNSUPPORTED_POLICY, effective_policy, is_enforceable, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.aspects import ARTIFACT_VERDICT
 from federation.events.chain import compute_key_id
 from federation.state.state import FederationState
+from souverix.formatting import enum_field_name
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
 
@@ -253,6 +254,9 @@ class AdmissionPolicy:
         ancestor.
         """
         name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
+        if not is_enforceable(self._policy(domain).requirements):
+            unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+            return Coverage(name, unverifiable, f"{name} is not VERIFIED: {UNSUPPORTED_POLICY}")
         verdict = recorded_verdict(self.state_view, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} has not been verified yet")
@@ -262,8 +266,7 @@ class AdmissionPolicy:
                 0,
                 f"{name} must be verified again because its verdict expired or its domain's trust policy changed",
             )
-        state = artifact_pb2.VerificationState.Name(verdict.state)
-        state_name = state.removeprefix("VERIFICATION_STATE_")
+        state_name = enum_field_name(verdict, "state") or "UNSPECIFIED"
         if verdict.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
             return Coverage(name, verdict.state, f"{name} is {state_name}")
         policy = self._policy(domain)

@@ -7,6 +7,7 @@ A subdomain can always add requirements, but can only add signers if no ancestor
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -19,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.certificates import BadChain, require_supported_key
 from federation.events.aspects import SUPPLY_POLICY
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.trust.certificates import parse_pem
@@ -32,6 +34,12 @@ MERGE_CACHE_SIZE: Final = 1024
 
 #: A signature is always required, because the admission policy is meaningless without one.
 BASE_REQUIREMENTS: Final = frozenset({artifact_pb2.REQUIREMENT_SIGNATURE})
+
+#: Stands for the settings of a later release in a merged policy. No artifact can meet this requirement. It also changes
+#: the trust digest, so artifacts are verified again after the controller's upgrade.
+_UNKNOWN_REQUIREMENT: Final = artifact_pb2.REQUIREMENT_UNSPECIFIED
+
+UNSUPPORTED_POLICY: Final = "the supply policy has settings that the controller is too old to enforce"
 
 #: Maximum number of current and former keys or roots per signer. Every signature is checked against all of them.
 MAX_ANCHORS: Final = 16
@@ -106,8 +114,16 @@ def _merge_policies(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
         if not merged_policy.closed:
             merged_policy.signers.extend(spec.signers)
             merged_policy.closed = spec.closed
+    if not all(map(is_understood, specs)):
+        requirements.add(_UNKNOWN_REQUIREMENT)
+        merged_policy.enforcement = min(merged_policy.enforcement, artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     merged_policy.requirements.extend(sorted(requirements))
     return merged_policy
+
+
+def is_enforceable(requirements: Iterable[int]) -> bool:
+    """Returns whether this build understands all policies from which the effective `requirements` were merged."""
+    return _UNKNOWN_REQUIREMENT not in requirements
 
 
 def has_severity_limit(policy: artifact_pb2.SupplyPolicySpec) -> bool:

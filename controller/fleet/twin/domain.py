@@ -12,6 +12,7 @@ from controller.fleet.domain_rules import (
 )
 from controller.fleet.node_flags import IS_HOME, may_have_flags
 from controller.fleet.provenance import read_apply_status
+from controller.fleet.skew.builds import read_build
 from controller.fleet.state_view import (
     StateView,
     committed_state,
@@ -136,6 +137,7 @@ def compose_domain(state_view: StateView, domain: str, freshness: Freshness) -> 
         effective_quarantine=get_effective_quarantine_rules(state_view, domain),
         hardware_keys_domain=find_domain_requiring_hardware_keys(state_view, domain),
         approval_domain=find_approval_domain(state_view, domain),
+        controller_build=read_build(state_view, domain),
         apply_status=read_apply_status(state_view, Key(domain, subject, DOMAIN_SPEC)),
     )
     if record is not None:

@@ -30,6 +30,7 @@ from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.formatting import enum_field_name
 from souverix.tasks import spawn
 from souverix.transport.flow import build_resumption
 from souverix.transport.fragments import FragmentError
@@ -141,8 +142,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         if spec is not None and spec.kind != node_pb2.NODE_KIND_RELAY:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
-                f"node {hello.relay} is registered as {node_pb2.NodeKind.Name(spec.kind)}, not as a "
-                "relay; configure the relay with its own node ID",
+                f"node {hello.relay} is registered as NODE_KIND_{enum_field_name(spec, 'kind') or 'UNSPECIFIED'}, "
+                "not as a relay; configure the relay with its own node ID",
                 REJECTED_RETRY_S,
             )
 

@@ -47,6 +47,7 @@ from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import unpack_aspects, unpack_history, unpack_write
 from souverix.payloads.files import PayloadChunks
 from souverix.tasks import spawn
+from souverix.version import FEATURE_LEVEL
 
 _log = logging.getLogger(__name__)
 
@@ -589,6 +590,6 @@ def digest_merge_rules(aspects: Iterable[Aspect]) -> str:
     return hashlib.sha256(f"[{rules}]".encode()).hexdigest()[:16]
 
 
-#: Changes with the merge rules. The store is then rebuilt, because the log may contain aspects that the previous
-#: version did not recognize.
-MERGE_RULES_DIGEST = digest_merge_rules(ASPECTS.values())
+#: Changes with the merge rules and the feature level. The store is then rebuilt, because the log may contain event
+#: types, fields or enum values that only one of the two builds understands.
+MERGE_RULES_DIGEST = f"{digest_merge_rules(ASPECTS.values())}-{FEATURE_LEVEL}"

@@ -6,7 +6,7 @@ from typing import Final
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.methods import method_for_request
-from controller.auth.roles import Role
+from controller.auth.roles import BINDABLE_ROLES, Role
 from controller.auth.scope import find_root_domain
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
@@ -16,8 +16,9 @@ from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.fleet.vertices import DOMAINS, NODES, edge_endpoints
 from controller.replica.node_rules import require_node
 from controller.rpc.rules.change import RecordChange
-from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
+from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, VersionSkew, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
+from federation.events.features import PLACEHOLDER_ASPECTS
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, artifact_pb2, domain_pb2, graph_pb2, lifecycle_pb2
 
@@ -39,7 +40,9 @@ def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
             field="spec.role",
         )
     affects_fleet_admins = any(Role(spec.role) is Role.FLEET_ADMIN for spec in specs)
-    required_role = Role.FLEET_ADMIN if affects_fleet_admins else Role.DOMAIN_ADMIN
+    # Restoring a conflict's value can grant a role from a later release, which could be as powerful as any.
+    grants_unknown_role = change.new is not None and int(change.new.role) not in BINDABLE_ROLES
+    required_role = Role.FLEET_ADMIN if affects_fleet_admins or grants_unknown_role else Role.DOMAIN_ADMIN
     if not change.has_role(required_role, domain):
         raise AccessDenied(
             f"{change.caller.principal} cannot change this role binding without the {required_role.label} role "
@@ -103,6 +106,17 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
         if domain != change.key.domain:
             change.authorizer.check_domain(method_for_request(change.request), change.caller, domain)
             check_domain(change.after, domain)
+
+
+def check_move_is_complete(change: RecordChange[facts_pb2.Placement]) -> None:
+    """Raises `VersionSkew` if a moving node has events of unknown types, which the move would leave behind."""
+    state, (domain, subject, _) = change.after.state, change.key
+    if change.new_value.domain != domain and not PLACEHOLDER_ASPECTS.isdisjoint(state.table.peek(domain, subject)):
+        raise VersionSkew(
+            f"cannot move {subject}: it has events from a newer release, which {state.controller} cannot copy",
+            domain=domain,
+            next_step=f"upgrade {state.controller}",
+        )
 
 
 def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:

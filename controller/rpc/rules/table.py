@@ -89,6 +89,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     ),
     PLACEMENT: (
         fact_checks.check_move,
+        fact_checks.check_move_is_complete,
         policy_checks.check_move,
         freeze_checks.check_move,
         approval_checks.check_move,
@@ -107,6 +108,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
     RELATIONSHIP: (fact_checks.check_edge,),
     ARTIFACT: (
         fact_checks.check_measurements,
+        supply_checks.check_artifact,
         policy_checks.check_artifact,
         policy_checks.check_supply_policy,
         approval_checks.check_artifact,

@@ -103,6 +103,8 @@ NEXT_STEPS = {
     "recovery mode": _CONTROLLERS,
     "root superseded": _CONTROLLERS,
     "state mismatch": _CONTROLLERS,
+    "unsupported data": _CONTROLLERS,
+    "version skew": _CONTROLLERS,
     "stream waiting": _CONTROLLERS,
 }
 

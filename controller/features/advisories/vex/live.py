@@ -12,6 +12,7 @@ from controller.fleet.supply.trust import get_policy_events_on_path, load_supply
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from federation.events.codec import Write
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -76,6 +77,8 @@ class LiveSuppressions:
                     verdicts.append((source, verification.verdict))
                 self._verdict_cache = {source.name: self._verdict_cache[source.name] for source, _ in verdicts}
                 specs = [(exemption.source, exemption.write.body()) for exemption in exemptions]
+                # An unknown field could narrow an exemption.
+                specs = [(source, spec) for source, spec in specs if is_understood(spec)]
                 self._current = await asyncio.to_thread(Suppressions, verdicts, specs, wall_clock_ms())
                 self._declarations, self._computed_ms = declarations, wall_clock_ms()
             return self._current

@@ -75,8 +75,8 @@ def check_drift(node: CheckedNode) -> Iterator[Condition]:
         f"drifted fields: {fields}; drift score {drift.score:g}",
         # Keep the "nodes/" prefix, because the CLI first tries a bare name as a domain.
         f"get drift {node.subject}",
-        # Drift without a severity has no weight, but should still be reported.
-        Severity(max(worst_first[0].severity, Severity.LOW)),
+        # Drift with a missing or unknown severity has no weight, but should still be reported.
+        Severity(min(max(worst_first[0].severity, Severity.LOW), Severity.CRITICAL)),
         max(1.0, drift.score / worst_weight) if worst_weight else 1.0,
     )
 

@@ -37,6 +37,7 @@ def _format_sync_lag(controller: Controller) -> str:
 COLUMNS: Columns = {
     "CONTROLLER": "id",
     "LEVEL": lambda controller: enum_field_name(controller, "level") or _UNKNOWN,
+    "VERSION": lambda controller: controller.build.version or _UNKNOWN,
     "LOG": lambda controller: controller.log_kind or _UNKNOWN,
     "LEADER": lambda controller: controller.leader or _UNKNOWN,
     "LEASE": format_lease,
@@ -44,16 +45,19 @@ COLUMNS: Columns = {
     "VERIFIED": format_verification,
     Abridged("MASTER-OF-RECORD FOR"): _format_domains,
     Wide("DOMAIN"): "domain",
+    Wide("FEATURE LEVEL"): lambda controller: str(controller.build.feature_level or _UNKNOWN),
 }
 
 
 @verbs.get.command("controllers", short_help="List controllers with their leaders and sync lag.")
 @listing.options(ListControllersRequest)
 def list_controllers(session: Session, **option_values: Any) -> None:
-    """List controllers with their level, log backend, leader, lease, sync lag and master-of-record domains.
+    """List controllers with their level, version, log backend, leader, lease, sync lag and master-of-record domains.
 
     The list reflects the view of the controller that you are connected to, which is marked "(self)". LOG, LEADER and
     LEASE are available for that controller, and for its parent and downstream controllers while they are connected.
+
+    VERSION is that of the controller's oldest replica, as of the last sync.
 
     VERIFIED shows how long ago the parent or a child was found to have the same state, or MISMATCH if it differs.
 

@@ -19,6 +19,7 @@ REPLICA_COLUMNS: Columns = {
     "REPLICA": "id",
     "LEADER": lambda replica: ("yes" if replica.is_leader else "no") if replica.liveness else "unknown",
     "STATUS": lambda replica: enum_field_name(replica, "liveness") or "unknown",
+    "VERSION": lambda replica: replica.build.version or "unknown",
     "ADDRESS": "address",
     "ENROLLMENT": "enrollment_address",
     "ETCD": "member_state",

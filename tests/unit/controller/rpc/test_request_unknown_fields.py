@@ -26,7 +26,9 @@ async def test_an_unknown_field_of_a_resource_is_kept(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
     request.spec.version = "v1"
     request.spec.MergeFromString(NEWER)
-    await root.stub.CreatePolicy(request)
+    _, info, _ = await refusal(root.stub.CreatePolicy(request))
+    assert info.reason == "VERSION_SKEW"
+    await root.stub.CreatePolicy(request, metadata=[("souverix-allow-version-skew", "true")])
     query = policy_pb2.GetPolicyRequest(name="domains/global/policies/p1")
     assert NEWER in (await root.stub.GetPolicy(query)).policy.spec.SerializeToString()
     change = policy_pb2.UpdatePolicyRequest(policy=policy_pb2.Policy(name=query.name))

@@ -1,0 +1,118 @@
+"""Version skew: controllers that are too many releases apart, and records that this controller does not understand."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.state_check import CheckContext, Tracker
+from controller.fleet.attention.rules import Severity
+from controller.fleet.audit.names import audit_resource_name
+from controller.fleet.node_flags import HAS_UNKNOWN_DATA, may_have_flags
+from controller.fleet.skew.builds import read_build
+from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
+from controller.fleet.state_view import committed_state, get_authority_table, summarize_names
+from controller.fleet.twin.domain import is_known_domain
+from federation.events.aspects import CONTROLLER_BUILD
+from federation.state.applied import AppliedCommit
+from souverix.formatting import format_build
+from souverix.v1 import attention_pb2
+from souverix.version import MAX_SKEW_LEVELS
+
+#: Number of unknown features that an item names.
+MAX_NAMED_FEATURES = 5
+
+VERSION_SKEW = AttentionKind(
+    attention_pb2.ATTENTION_KIND_VERSION_SKEW,
+    weight=20,
+    title="{id} has an unsupported version skew",
+    group_title="{count} controllers in {domain} have an unsupported version skew",
+    group_next_step="get controllers",
+    has_start_time=False,
+)
+
+UNSUPPORTED_DATA = AttentionKind(
+    attention_pb2.ATTENTION_KIND_UNSUPPORTED_DATA,
+    weight=20,
+    title="{id} needs a newer controller",
+    group_title="{count} resources in {domain} need a newer controller",
+    group_next_step="get attention --kind unsupported-data --domain {domain}",
+    has_start_time=False,
+    from_log=False,
+)
+
+
+class VersionSkewTracker(Tracker):
+    """Compares each controller's feature level with those of its ancestors. A source is the controller's domain."""
+
+    def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
+        """Yields the subtrees in which a build or the membership has changed."""
+        for domain in applied.authority_domains.union(key.domain for key in applied.select_keys(CONTROLLER_BUILD)):
+            tree = get_authority_table(self.state_view)
+            yield from sorted(each for each in tree.get_branch(domain) if tree.is_within(each, domain))
+
+    def all_sources(self, context: CheckContext) -> list[str]:
+        """Returns all domains."""
+        return list(get_authority_table(self.state_view).records)
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """Reports the first ancestor whose level is too far from that of the domain's controller."""
+        tree, build = get_authority_table(self.state_view), read_build(self.state_view, source)
+        if build is None or source not in tree.records or not is_known_domain(self.state_view, source):
+            return CheckResult()
+        for ancestor in tree.get_path(source) or ():
+            upstream = read_build(self.state_view, ancestor)
+            if upstream is not None and abs(upstream.feature_level - build.feature_level) > MAX_SKEW_LEVELS:
+                controller = tree.records[source].controller
+                condition = Condition(
+                    VERSION_SKEW,
+                    source,
+                    f"controllers/{controller}",
+                    Severity.HIGH,
+                    context.now_ms,
+                    f"{controller} ({format_build(build)}) and {tree.records[ancestor].controller} "
+                    f"({format_build(upstream)}) are more than {MAX_SKEW_LEVELS} releases apart, so sync and bundle "
+                    "imports may fail; upgrade the older controller",
+                    "souverixctl get controllers",
+                )
+                return CheckResult((condition,))
+        return CheckResult()
+
+
+class UnsupportedDataTracker(Tracker):
+    """Finds the subjects with unknown fields, enum values or event types. A source is "{domain}/{subject}"."""
+
+    def affected_sources(self, applied: AppliedCommit) -> list[str]:
+        """Returns the subjects whose directives have changed."""
+        return sorted({f"{key.domain}/{key.subject}" for key in applied.select_keys(*DIRECTIVE_ASPECTS)})
+
+    def all_sources(self, context: CheckContext) -> Iterator[str]:
+        """Yields the subjects that are in memory or flagged. A point-in-time view has none."""
+        state = committed_state(self.state_view)
+        for domain in list(state.authority.records) if state is self.state_view else ():
+            yield from (f"{domain}/{subject}" for subject in state.table.list_marked(domain, HAS_UNKNOWN_DATA))
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """Reports a subject's unknown features."""
+        state = committed_state(self.state_view)
+        domain, _, subject = source.partition("/")
+        if not may_have_flags(state, domain, subject, HAS_UNKNOWN_DATA):
+            return CheckResult()
+        names = list_unknown_features(state.table.peek(domain, subject))
+        if not names:
+            return CheckResult()
+        # A site's operators may be unable to read an ancestor's items, and they are the ones who must upgrade.
+        is_inherited = not state.authority.is_within(domain, context.own_domain)
+        name = audit_resource_name(domain, subject)
+        condition = Condition(
+            UNSUPPORTED_DATA,
+            context.own_domain if is_inherited else domain,
+            name if is_inherited else subject,
+            Severity.HIGH,
+            context.now_ms,
+            f"{name} contains data from a newer release: {summarize_names(names, MAX_NAMED_FEATURES)}. "
+            f"{state.controller} stores and forwards the data, but cannot apply it until it is upgraded",
+            "souverixctl get controllers",
+            about=subject,
+        )
+        return CheckResult((condition,))

@@ -1,0 +1,1 @@
+"""Version skew: the build of each controller, and the data that older builds do not understand."""

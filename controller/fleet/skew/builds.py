@@ -1,0 +1,58 @@
+"""The replicated record of each controller's version and feature level.
+
+A controller writes the record in its own domain, so links and bundles carry it to all controllers that it shares events
+with. The record changes only with an upgrade or a rollback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from controller.fleet.state_view import StateView, get_authority_table
+from federation.events.aspects import CONTROLLER_BUILD
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.v1.build_pb2 import Build
+
+#: Longer versions are truncated, because a peer can claim any string.
+MAX_VERSION_LENGTH: Final = 64
+
+
+def get_build_key(domain: str) -> Key[Build]:
+    """Returns the key under which a domain's controller publishes its build."""
+    return Key(domain, f"builds/{domain}", CONTROLLER_BUILD)
+
+
+def find_oldest_build(builds: Iterable[Build]) -> Build:
+    """Returns the build with the lowest feature level, and among those, the lowest version."""
+    # Versions of one level differ only in their patch number, so the shorter string is the lower version.
+    return min(builds, key=lambda build: (build.feature_level, len(build.version), build.version))
+
+
+def read_build(state_view: StateView, domain: str) -> Build | None:
+    """Returns the last known build of a domain's own controller, or None if none has arrived."""
+    record = get_authority_table(state_view).get_record(domain)
+    writes = [
+        write
+        for write in state_view.siblings(get_build_key(domain))
+        if record is not None and write.origin.controller == record.controller
+    ]
+    if not writes:
+        return None
+    # After a restore, the newest incarnation is right, whatever its clock says.
+    build = max(writes, key=lambda write: write.dot).body()
+    return Build(version=build.version[:MAX_VERSION_LENGTH], feature_level=build.feature_level)
+
+
+def is_unpublished(state_view: StateView, domain: str, build: Build | None) -> bool:
+    """Returns whether the controller of `domain` can and must publish `build`, which is None if not yet known."""
+    is_member = domain in get_authority_table(state_view).records
+    return build is not None and is_member and read_build(state_view, domain) != build
+
+
+def publish_build(proposal: Proposal, build: Build | None) -> None:
+    """Drafts this controller's build record, unless it is up to date."""
+    identity = proposal.identity
+    if build is not None and is_unpublished(proposal, identity.domain, build):
+        proposal.write(*get_build_key(identity.domain), build, principal=f"controller:{identity.controller}")

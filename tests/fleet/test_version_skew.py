@@ -1,0 +1,225 @@
+"""Controllers with different feature levels never silently ignore or erase each other's data.
+
+All controllers share this process's schema. A test therefore either assigns level 2 to an existing part of the schema,
+or writes bytes that the schema lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.empty_pb2 import Empty
+
+from federation.events import aspects, codec, features
+from federation.events.identifiers import Key, Lane
+from federation.writes.proposal import Proposal
+from souverix.v1 import command_pb2, controller_pb2, policy_pb2
+from souverix.version import VERSION
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.theft import replica_of
+
+#: Field 1999 with the value 1.
+FUTURE_FIELD = b"\xf8\x7c\x01"
+
+BIND_AUDITOR = "create role-binding {}/audit --role auditor --member user:bob --member user:eve"
+
+
+@pytest.fixture
+def assign_level_2(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+    """Yields a function that gives level 2 to the field, enum value or event type with a given name."""
+
+    def clear_caches() -> None:
+        features.get_aspect_level.cache_clear()
+        features._find_relevant_fields.cache_clear()
+
+    def assign(name: str) -> None:
+        monkeypatch.setattr(features, "get_declared_level", lambda element: 2 if element.name == name else 1)
+        clear_caches()
+
+    yield assign
+    clear_caches()
+
+
+def restart_at_level(fleet: Fleet, level: int, *controllers: Controller) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("controller.replica.replica.FEATURE_LEVEL", level)
+        patch.setattr("controller.replica.replica.VERSION", f"0.{level}.0")
+        for controller in controllers:
+            controller.stop()
+            controller.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+
+def write_unvalidated(fleet: Fleet, key: Key, change: Callable[[Any], object] | None = None) -> None:
+    """Rewrites a record at the root without API validation. By default, adds `FUTURE_FIELD` to it."""
+
+    def write(proposal: Proposal) -> None:
+        body = key.read(proposal) or Empty()
+        if change is None:
+            body.MergeFromString(FUTURE_FIELD)
+        else:
+            change(body)
+        proposal.write(*key, body, principal="user:alice")
+
+    async def submit() -> None:
+        await replica_of(fleet.root).journal().submit(write)
+
+    fleet.clock.run(submit())
+    fleet.advance(seconds=3)
+
+
+def get_rejection(at: Controller, *command: object, user: str = "") -> str:
+    """Runs a command that must fail, and returns its error on one line."""
+    result = at.ctl(*command, user=user, code=None)
+    assert result.code
+    return " ".join(result.err.split())
+
+
+def list_levels(at: Controller) -> list[int]:
+    controllers = at.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
+    return [controller.build.feature_level for controller in controllers]
+
+
+def test_bundles_carry_versions_and_excessive_skew_is_reported(fleet: Fleet) -> None:
+    root, island = fleet.root, fleet.add_air_gapped_controller("island")
+    assert list_levels(root) == [1, 0]
+    root.send_bundle(island)
+    island.admin = root.admin
+    island.send_bundle(root)
+    assert root.ctl("get controllers").out.count(VERSION) == 2
+    assert VERSION in root.ctl("describe domain island").out
+
+    restart_at_level(fleet, 5, root)
+    root.send_bundle(island)
+    fleet.advance(seconds=3)
+    for controller in (root, island):
+        [item] = controller.attention("VERSION_SKEW")
+        assert f"{root.id} (0.5.0, level 5)" in item.cause
+
+    restart_at_level(fleet, 4, root)
+    assert not root.attention("VERSION_SKEW")
+
+
+def test_a_write_is_rejected_while_one_of_its_recipients_lags(
+    fleet: Fleet, assign_level_2: Callable[[str], None]
+) -> None:
+    root, zone, island = fleet.root, fleet.add_controller("zone"), fleet.add_air_gapped_controller("island")
+    restart_at_level(fleet, 2, root)
+    assign_level_2("ROLE_AUDITOR")
+
+    assert (
+        "uses Role.ROLE_AUDITOR, which requires feature level 2, but would reach "
+        f"{island.id} (version unknown), {zone.id} ({VERSION}, level 1)"
+    ) in get_rejection(root, BIND_AUDITOR.format("global"))
+
+    restart_at_level(fleet, 2, zone)
+    root.ctl(BIND_AUDITOR.format("zone"))
+
+    restart_at_level(fleet, 1, zone)
+    assert list_levels(root) == [2, 0, 1]
+    root.ctl("set role-binding zone/audit --member user:bob")
+    root.ctl("delete role-binding zone/audit")
+    assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"))
+
+    root.ctl(BIND_AUDITOR.format("zone"), "--allow-version-skew")  # The root forwards this write.
+    assert f'"lagging_controllers": "{zone.id} (0.1.0, level 1)"' in zone.ctl("get audit -o json").out
+
+
+def test_a_nested_field_needs_an_override_only_when_it_changes(
+    fleet: Fleet, assign_level_2: Callable[[str], None]
+) -> None:
+    root = fleet.root
+    assign_level_2("target_version")
+    root.ctl("create policy global/base --version app=1 --yes --allow-version-skew")
+    root.ctl("set policy global/base --policy-version v2 --yes")
+    assert ".target_version, which requires" in get_rejection(root, "set policy global/base --version app=2 --yes")
+    root.ctl("delete policy global/base --yes")
+
+
+def test_a_core_event_type_has_no_override_but_a_revocation_is_never_held_back(
+    fleet: Fleet, assign_level_2: Callable[[str], None]
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    assign_level_2("authority")
+    transfer = "federation transfer-authority zone --reason drill --allow-version-skew --to"
+    assert "cannot be overridden" in get_rejection(root, transfer, root.id)
+
+    assign_level_2("retirement")
+    root.ctl("federation retire", zone.name, "--reason=closed", "--force", "--yes")
+
+
+@pytest.mark.parametrize("change", [None, lambda spec: setattr(spec, "role", 99)], ids=["field", "role"])
+def test_a_binding_with_unknown_data_grants_nothing_and_can_be_deleted(fleet: Fleet, change: Any) -> None:
+    root, bob = fleet.root, fleet.add_user("bob")
+    root.ctl("create role-binding global/next --role viewer --member user:bob")
+    root.ctl("get domain global", user=bob)
+    write_unvalidated(fleet, Key("global", "bindings/next", aspects.ROLE_BINDING), change)
+
+    assert get_rejection(root, "get domain global", user=bob)
+    assert "next" in root.ctl("get role-bindings").out
+    assert root.attention("UNSUPPORTED_DATA")
+
+    root.ctl("delete role-binding global/next")
+    fleet.advance(seconds=3)
+    assert not root.attention("UNSUPPORTED_DATA")
+
+
+def test_a_supply_policy_with_an_unknown_field_is_reported_and_admits_nothing(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("set supply-policy global --severity-limit high --allow-incomplete-scan")
+    key = Key("global", "domains/global", aspects.SUPPLY_POLICY)
+    write_unvalidated(fleet, key)
+
+    [item] = zone.attention("UNSUPPORTED_DATA", domain="zone")
+    assert "field 1999 of SupplyPolicySpec" in item.cause
+    register = f"create artifact zone/app --kind package --component app --component-version 1 --digest sha256:{0:064}"
+    for command in (register, "create policy zone/base --version app=1 --yes"):
+        assert "too old to enforce" in get_rejection(zone, command, "--allow-version-skew")
+
+    write_unvalidated(fleet, key, lambda spec: spec.DiscardUnknownFields())
+    zone.ctl(register)
+    assert not zone.attention("UNSUPPORTED_DATA")
+
+
+def test_an_update_neither_erases_nor_duplicates_an_unknown_field(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("create policy global/base --policy-version v1 --yes")
+    write_unvalidated(fleet, Key("global", "policies/base", aspects.POLICY))
+    policy = root.api.GetPolicy(policy_pb2.GetPolicyRequest(name="domains/global/policies/base")).policy
+
+    policy = root.api.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy)).policy
+    assert policy.spec.SerializeToString().count(FUTURE_FIELD) == 1
+
+    policy.DiscardUnknownFields()
+    with pytest.raises(grpc.RpcError) as rejection:
+        root.api.UpdatePolicy(policy_pb2.UpdatePolicyRequest(policy=policy, update_mask={"paths": ["spec"]}))
+    assert "would erase" in str(rejection.value.details())
+
+
+def test_a_command_with_an_unknown_option_is_not_sent(fleet: Fleet) -> None:
+    fleet.add_node("edge-7")
+    request = command_pb2.SendCommandRequest(nodes=["edge-7"])
+    request.action.ping.MergeFromString(FUTURE_FIELD)
+    command = fleet.root.api.SendCommand(request, metadata=[("souverix-allow-version-skew", "true")]).command
+    fleet.advance(seconds=5)
+
+    assert "CONTROLLER_TOO_OLD" in fleet.root.ctl("get deliveries -o json", command.name).out
+
+
+def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("create node edge-7")
+    monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # Field 1023.
+    write_unvalidated(fleet, Key("global", "nodes/edge-7", codec.UNKNOWN_ASPECTS[Lane.STATE]))
+    restart_at_level(fleet, 1, zone)
+
+    for controller in (root, zone):
+        [item] = controller.attention("UNSUPPORTED_DATA")
+        assert "an unknown event type" in item.cause
+        assert not controller.attention("STATE_MISMATCH")
+    assert "cannot copy" in get_rejection(root, "move node edge-7 --to zone")
