@@ -28,6 +28,7 @@ from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
 from controller.fleet.revisions.history import get_history_keys as policy_keys
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
+from controller.fleet.skew.builds import get_build_key
 from controller.fleet.state_view import get_subject_domains
 from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
@@ -356,11 +357,12 @@ async def _build_view(
             for peer in state.iter_subjects(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
                 siblings[key] = await read_past_siblings(reader, key, time_ms)
-            if state.siblings(ack_key := limit_ack_key(domain)):
-                # If retention has removed the acknowledgement, drift is dated by its gauges and the rest is unaffected.
+            optional_keys: list[Key] = [limit_ack_key(domain), get_build_key(domain)]
+            for key in filter(state.siblings, optional_keys):
+                # If retention has removed the value, drift is dated by its gauges, or the version is unknown.
                 missing_before = reader.missing_count
-                acks = await read_past_siblings(reader, ack_key, time_ms)
-                siblings[ack_key] = acks if reader.missing_count == missing_before else ()
+                values = await read_past_siblings(reader, key, time_ms)
+                siblings[key] = values if reader.missing_count == missing_before else ()
                 reader.missing_count = missing_before
         authority = await _read_past_authority(reader, state, domains, time_ms)
     except ReadLimitExceeded as error:

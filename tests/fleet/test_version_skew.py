@@ -33,7 +33,7 @@ def assign_level_2(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], 
 
     def clear_caches() -> None:
         features.get_aspect_level.cache_clear()
-        features._find_relevant_fields.cache_clear()
+        features._find_relevant_fields.cache_clear()  # noqa: SLF001 only this fixture changes the schema
 
     def assign(name: str) -> None:
         monkeypatch.setattr(features, "get_declared_level", lambda element: 2 if element.name == name else 1)
@@ -201,9 +201,9 @@ def test_an_update_neither_erases_nor_duplicates_an_unknown_field(fleet: Fleet) 
 
 def test_a_command_with_an_unknown_option_is_not_sent(fleet: Fleet) -> None:
     fleet.add_node("edge-7")
-    request = command_pb2.SendCommandRequest(nodes=["edge-7"])
+    request = command_pb2.IssueCommandRequest(targets={"nodes": ["edge-7"]})
     request.action.ping.MergeFromString(FUTURE_FIELD)
-    command = fleet.root.api.SendCommand(request, metadata=[("souverix-allow-version-skew", "true")]).command
+    command = fleet.root.api.IssueCommand(request, metadata=[("souverix-allow-version-skew", "true")]).command
     fleet.advance(seconds=5)
 
     assert "CONTROLLER_TOO_OLD" in fleet.root.ctl("get deliveries -o json", command.name).out
@@ -222,4 +222,4 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
         [item] = controller.attention("UNSUPPORTED_DATA")
         assert "an unknown event type" in item.cause
         assert not controller.attention("STATE_MISMATCH")
-    assert "cannot copy" in get_rejection(root, "move node edge-7 --to zone")
+    assert "cannot copy" in get_rejection(root, "set placement edge-7 --to zone")

@@ -10,7 +10,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC, PLACEMENT, PRUNED_VALUE_REQUEST
 from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
-from federation.events.codec import Write, dot_to_message, stream_from_message
+from federation.events.codec import BODY_TAGS, UNKNOWN_ASPECTS, Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
@@ -87,6 +87,15 @@ def test_each_stream_keeps_its_last_write_to_a_key(root: MemoryController, regio
         report(region, f"v{number}")
     assert keep_days(region, 0) == 1
     assert versions_in(region) == ["from the root", "v2", "v3"]
+
+
+def test_unknown_event_types_are_never_pruned(region: MemoryController, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = Key("region-a", "nodes/n1", UNKNOWN_ASPECTS[Lane.STATE])
+    for tag in (b"\xf2\x3f", b"\xfa\x3f", b"\xfa\x3f"):  # Fields 1022 and 1023.
+        monkeypatch.setitem(BODY_TAGS, key.aspect, tag)
+        region.submit(lambda proposal: proposal.write(*key, node_pb2.NodeSpec(), principal="user:alice"))
+    region.now_ms += DAY_MS
+    assert keep_days(region, 0) == 0
 
 
 def test_a_replay_gives_the_same_state(region: MemoryController) -> None:

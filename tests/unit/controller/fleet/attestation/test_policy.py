@@ -46,6 +46,14 @@ def test_nothing_is_required_without_a_policy() -> None:
     assert expected.on_failure == ATTENTION
 
 
+def test_a_policy_with_an_unknown_field_verifies_no_node() -> None:
+    root = tree()
+    declare(root, ROOT, Spec.FromString(b"\xf8\x7c\x01"))
+    expected = resolve_attestation_policy(root.state, "region-a")
+    assert expected.has_expectations
+    assert appraise(said(), expected, Baseline()).evidence is AttestationEvidence.SILENT
+
+
 def test_policies_combine_and_the_strictest_setting_wins() -> None:
     root = tree()
     declare(
