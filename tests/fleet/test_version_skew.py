@@ -206,7 +206,7 @@ def test_a_command_with_an_unknown_option_is_not_sent(fleet: Fleet) -> None:
     command = fleet.root.api.IssueCommand(request, metadata=[("souverix-allow-version-skew", "true")]).command
     fleet.advance(seconds=5)
 
-    assert "CONTROLLER_TOO_OLD" in fleet.root.ctl("get deliveries -o json", command.name).out
+    assert "CONTROLLER_TOO_OLD" in fleet.root.ctl("get command", command.name).out
 
 
 def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
@@ -222,4 +222,4 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
         [item] = controller.attention("UNSUPPORTED_DATA")
         assert "an unknown event type" in item.cause
         assert not controller.attention("STATE_MISMATCH")
-    assert "cannot copy" in get_rejection(root, "set placement edge-7 --to zone")
+    assert "cannot copy" in get_rejection(root, "set placement edge-7 --domain zone")
