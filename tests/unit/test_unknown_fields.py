@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from controller.fleet.revisions import history
-from controller.fleet.supply import admission_policy
+from controller.fleet.supply import policy_evaluator
 from souverix.trust.documents import message_digest
 from souverix.unknown_fields import has_unknown_fields, iter_unknown, serialize_canonical
 from souverix.v1.access_pb2 import RoleBindingSpec
@@ -59,7 +59,7 @@ def parse_in_older_build(message: Message, *new_fields: str) -> Message:
         (history.spec_digest, POLICY, ["PolicySpec.version", "PolicySpec.labels", "PolicySpec.priority"]),
         (history.spec_digest, POLICY, ["ComponentSpec.target_version"]),
         (message_digest, POLICY, ["ComponentSpec.configuration", "PolicySpec.strategy"]),
-        (admission_policy.spec_digest, ARTIFACT, ["ArtifactSpec.kind"]),
+        (policy_evaluator.spec_digest, ARTIFACT, ["ArtifactSpec.kind"]),
     ],
 )
 def test_an_older_build_hashes_the_stored_bytes(

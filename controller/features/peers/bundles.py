@@ -27,6 +27,7 @@ from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.decisions import RolloutId
+from controller.fleet.skew.builds import publish_build
 from controller.fleet.twin.progress import get_report_stall_key
 from controller.nodelink.gauges import GaugePublisher
 from controller.replica.node_rules import get_current_freshness
@@ -140,6 +141,8 @@ class BundleMethods(ServicePart):
             if options.peer.is_parent:
                 await self._gauges.flush(replica.journal())
                 await self._record_report_stall()
+            if not request.for_auditors:
+                await replica.journal().submit(partial(publish_build, build=replica.controller_build))
             # The key must match the endorsements in the manifest, even if it changes during the export.
             export = open_exporter(replica, *stores, replica.signer.current, options, self._directory)
             async with export as exporter:
