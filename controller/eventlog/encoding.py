@@ -18,7 +18,7 @@ from controller.eventlog.errors import LogCorrupt, LogRequestRejected
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, CommitAt, Head
 
 _HEAD = struct.Struct(f">BQ{HASH_BYTES}s{NONCE_BYTES}s")
-_HEAD_FORMAT = 3
+_HEAD_FORMAT = 4
 CHECKSUM_BYTES = 4
 
 

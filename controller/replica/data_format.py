@@ -10,7 +10,7 @@ from controller.replica.continuity import LAST_SEEN_HEAD_FILE
 from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 
 DATA_FORMAT = DirectoryFormat(
-    version=5,
+    version=6,
     data_files=(LAST_SEEN_HEAD_FILE, "store.sqlite", SQLITE_FILE, EMBEDDED_ETCD_DIR),
     start_over="set the controller up again with `souverix-controller init` or `join`",
 )

@@ -107,7 +107,7 @@ def command_from_record(domain: str, record: records_pb2.CommandRecord, timestam
         record.traceparent,
         record.override_domain if record.override_constraints else None,
         record.job,
-        is_understood(fact),
+        is_understood(record),
     )
 
 

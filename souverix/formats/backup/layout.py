@@ -5,7 +5,7 @@ from __future__ import annotations
 from souverix.v1.backup_pb2 import Backup
 
 #: The only `Backup.format_version` that this build writes and reads.
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 
 MANIFEST = "manifest.json"
 SUMS = "SHA256SUMS"

@@ -6,7 +6,7 @@ MAGIC = b"SVXBNDL"
 
 #: Format version, stored after the magic number. Readers reject unknown versions. New fields and event types do not
 #: change it, because peers that are three releases apart must read each other's bundles.
-VERSION = 3
+VERSION = 4
 
 MANIFEST_TAG = b"souverix.bundle.v1\0"
 
