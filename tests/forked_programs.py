@@ -78,7 +78,8 @@ def start_process(
     directory: Path, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> RunningProcess:
     """Does the same as `tools.lab.processes.start_process`."""
-    if not _is_ours(command):
+    # A fork would ignore PYTHONPATH, because its modules are already imported.
+    if not _is_ours(command) or "PYTHONPATH" in (environment or {}):
         return local_processes.start_process(directory, name, command, environment)
     log_path = directory / (name.replace("/", "-") + ".log")
     output = log_path.open("ab")

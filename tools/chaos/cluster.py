@@ -32,6 +32,8 @@ _MEMBERS = {name: name.removesuffix("/etcd") for name in ETCD_MEMBERS}
 REPLICAS = {
     f"{plan.domain}/r{number}": (plan.domain, number) for plan in PLANS for number in range(1, plan.replicas + 1)
 }
+#: The same, including the site's only replica.
+ALL_REPLICAS = REPLICAS | {f"{SITE}/r1": (SITE, 1)}
 
 #: The most scripts that an agent accepts. A script learns only its own name, so each command needs a separate name.
 COMMANDS_PER_NODE = 64
@@ -115,8 +117,8 @@ class Cluster:
         """Starts or restarts a process, without waiting for it."""
         if name in ETCD_MEMBERS:
             self.federation.start_etcd_member(_MEMBERS[name], list(_MEMBERS.values()))
-        elif name in REPLICAS:
-            self.federation.start_controller(*REPLICAS[name], module=self._controller_module)
+        elif name in ALL_REPLICAS:
+            self.federation.start_controller(*ALL_REPLICAS[name], module=self._controller_module)
         else:
             self._start_agent(next(each for each in DOMAINS if name == f"agent/{NODES[each]}"))
 
@@ -133,7 +135,7 @@ class Cluster:
 
     def client(self, replica: str) -> Client:
         """Returns an administrator's client for reading from one replica. It does not retry."""
-        domain, number = REPLICAS[replica]
+        domain, number = ALL_REPLICAS[replica]
         address = self.federation.address(domain, number)
         return Client(replace(self.federation.context(domain), server=address, retry_for_s=0))
 

@@ -22,7 +22,7 @@ from souverix.v1.command_pb2 import DELIVERY_SEMANTICS_AT_MOST_ONCE, IssueComman
 from souverix.v1.policy_pb2 import CreatePolicyRequest
 from tools.chaos.cluster import COMMANDS_PER_NODE, Cluster, command_key
 from tools.chaos.history import Completed, History, Invoked, Outcome
-from tools.chaos.schedule import DOMAINS, NODES, REGION, ROOT, ZONE
+from tools.chaos.schedule import DOMAINS, NODES, REGION, ROOT, SITE, ZONE
 from tools.lab.processes import find_program
 
 Request = CreatePolicyRequest | IssueCommandRequest
@@ -43,7 +43,7 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 def _policies(client: str, domain: str, seed: int) -> Iterator[Request]:
     """Yields policies for a client of `domain`. Some must be forwarded, and some wait until the root has them."""
     rng = random.Random(f"{seed}/{client}")
-    subtree = DOMAINS[DOMAINS.index(domain) :]
+    subtree = () if domain == SITE else DOMAINS[DOMAINS.index(domain) :]
     for number in itertools.count():
         key = f"{client}-{number}"
         yield CreatePolicyRequest(
@@ -52,7 +52,7 @@ def _policies(client: str, domain: str, seed: int) -> Iterator[Request]:
             domain=rng.choice((domain, *subtree)),
             # No node has this tag, so the policies cause no drift.
             spec={"version": key, "tags": ["unused"]},
-            durable_at=ROOT if rng.random() < 0.1 else "",
+            durable_at=ROOT if rng.random() < 0.1 and domain != SITE else "",
         )
 
 
@@ -135,12 +135,17 @@ def _complete(send: Send, request: Request) -> Completed:
         return Completed(request.request_id, outcome, error=f"{error.code.name} {error.reason}: {error}")
 
 
+def policy_writer(cluster: Cluster, domain: str, seed: int) -> Writer:
+    """Returns a Python client that creates a policy at a domain's controller every second."""
+    name = f"python-{domain}"
+    return Writer(name, _python(cluster.federation.context(domain)), _policies(name, domain, seed), 1)
+
+
 def writers(cluster: Cluster, seed: int, duration_s: float) -> Iterator[Writer]:
     """Yields the clients of a run. Each node's commands are spread over `duration_s`."""
     context = cluster.federation.context
     for domain in DOMAINS:
-        name = f"python-{domain}"
-        yield Writer(name, _python(context(domain)), _policies(name, domain, seed), 1)
+        yield policy_writer(cluster, domain, seed)
     yield Writer("grpcurl", _grpcurl(context(REGION)), _policies("grpcurl", REGION, seed), 3)
 
     interval_s = max(4, duration_s / COMMANDS_PER_NODE)

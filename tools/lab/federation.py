@@ -64,6 +64,8 @@ class LocalFederation(LocalLayout):
         "--auto-compaction-mode=revision",
         "--auto-compaction-retention=10000",
     )
+    #: Additional environment variables for the next start of a process, by process name.
+    environments: dict[str, Mapping[str, str]] = field(default_factory=dict)
 
     processes: dict[str, RunningProcess] = field(default_factory=dict)
     _installed: set[tuple[str, int]] = field(default_factory=set)
@@ -379,6 +381,7 @@ class LocalFederation(LocalLayout):
         return ["--tls", str(self.enroll(domain, kind, name))] if self.secured else []
 
     def _start(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> RunningProcess:
+        environment = {**(environment or {}), **self.environments.get(name, {})}
         running = self.processes[name] = start_process(self.directory, name, command, environment)
         return running
 

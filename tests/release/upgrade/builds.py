@@ -1,0 +1,116 @@
+"""The two builds of the upgrade test: this source tree, and a next release that is derived from a copy of it.
+
+The next release adds one feature of each kind:
+
+    field       `PolicySpec.owner`
+    role        `inspector`
+    event type  `policy_note`, which records the label "note" of a new policy, and is shown as `Policy.note`
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from souverix.version import FEATURE_LEVEL, VERSION
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+
+NEXT_LEVEL = FEATURE_LEVEL + 1
+NEXT_VERSION = f"{VERSION}+next"
+
+#: Lower than the numbers of existing fields. Protobuf serializes unknown fields last, so the two builds encode the same
+#: spec differently.
+OWNER_FIELD = 3
+NOTE_FIELD = 900
+INSPECTOR_ROLE = 90
+
+
+class Build(NamedTuple):
+    """A release, and the environment variables that make a process run it."""
+
+    version: str
+    feature_level: int
+    environment: Mapping[str, str]
+
+
+CURRENT_BUILD = Build(VERSION, FEATURE_LEVEL, {})
+
+
+class Edit(NamedTuple):
+    """Inserts `addition` after `anchor`, which must occur exactly once in the file."""
+
+    path: str
+    anchor: str
+    addition: str
+
+
+_LEVEL_OPTION = f"(souverix.v1.feature_level) = {NEXT_LEVEL}"
+
+_NOTE_EVENT = f"""
+    souverix.v1.PolicyNote policy_note = 900 [{_LEVEL_OPTION}, (aspect) = {{
+      lane: LANE_CONTROL
+      backlog: BACKLOG_KIND_POLICY
+      urgency: URGENCY_PUSHED
+      merge: MERGE_SILENTLY
+      owner: OWNER_DOMAIN
+    }}];
+"""
+
+_NOTE_METHODS = """
+    async def write(self, request, caller, domain, subject, decide, **options):
+        def decide_with_note(context):
+            decide(context)
+            if hasattr(request, "spec") and (text := request.spec.labels.get("note")):
+                context.write(domain, subject, POLICY_NOTE, policy_pb2.PolicyNote(text=text))
+
+        return await super().write(request, caller, domain, subject, decide_with_note, **options)
+
+    def read(self, state_view, domain, subject):
+        policy = super().read(state_view, domain, subject)
+        if policy is not None and (note := POLICY_NOTE.read(state_view, domain, subject)):
+            policy.note = note.text
+        return policy
+"""
+
+POLICY_API = "controller/features/policies/api.py"
+_POLICY_PROTO = "proto/souverix/v1/policy.proto"
+
+_NEXT_RELEASE = (
+    Edit("souverix/version.py", f"\nFEATURE_LEVEL = {FEATURE_LEVEL}", " + 1"),
+    # The field.
+    Edit(_POLICY_PROTO, "message PolicySpec {", f"string owner = {OWNER_FIELD} [{_LEVEL_OPTION}];"),
+    # The role.
+    Edit(
+        "proto/souverix/v1/options.proto",
+        " ROLE_UNSPECIFIED = 0;",
+        f"ROLE_INSPECTOR = {INSPECTOR_ROLE} [(value_feature_level) = {NEXT_LEVEL}];",
+    ),
+    Edit("controller/auth/roles.py", "    ANYBODY = 0\n", "    INSPECTOR = options_pb2.ROLE_INSPECTOR\n"),
+    # The event type.
+    Edit(_POLICY_PROTO, "package souverix.v1;", "message PolicyNote { string text = 1; }"),
+    Edit(_POLICY_PROTO, "message Policy {", f"string note = {NOTE_FIELD} [(google.api.field_behavior) = OUTPUT_ONLY];"),
+    Edit("proto/souverix/internal/v1/event.proto", "oneof body {", _NOTE_EVENT),
+    Edit(POLICY_API, "from __future__ import annotations\n", "from federation.events.aspects import POLICY_NOTE\n"),
+    Edit(POLICY_API, "    kind = POLICY\n", _NOTE_METHODS),
+)
+
+
+def derive_next_build(directory: Path, bugs: Iterable[Edit] = ()) -> Build:
+    """Creates the next release in a new directory. Raises `AssertionError` if an edit no longer fits the source."""
+    for name in ("controller", "federation", "proto", "souverix"):
+        shutil.copytree(REPOSITORY / name, directory / name)
+    for path, anchor, addition in (*_NEXT_RELEASE, *bugs):
+        source = (directory / path).read_text()
+        assert source.count(anchor) == 1, f"{path} must contain {anchor!r} exactly once"
+        (directory / path).write_text(source.replace(anchor, anchor + addition))
+    subprocess.run([sys.executable, shutil.copy(REPOSITORY / "hatch_build.py", directory)], check=True)
+
+    metadata = directory / f"souverix_control_plane-{NEXT_VERSION}.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Metadata-Version: 2.1\nName: souverix-control-plane\nVersion: {NEXT_VERSION}\n")
+    return Build(NEXT_VERSION, NEXT_LEVEL, {"PYTHONPATH": str(directory)})
