@@ -78,6 +78,7 @@ _NOTE_METHODS = """
 """
 
 POLICY_API = "controller/features/policies/api.py"
+_EVENT_PROTO = "proto/souverix/internal/v1/event.proto"
 _POLICY_PROTO = "proto/souverix/v1/policy.proto"
 
 _NEXT_RELEASE = (
@@ -94,7 +95,8 @@ _NEXT_RELEASE = (
     # The event type.
     Edit(_POLICY_PROTO, "package souverix.v1;", "message PolicyNote { string text = 1; }"),
     Edit(_POLICY_PROTO, "message Policy {", f"string note = {NOTE_FIELD} [(google.api.field_behavior) = OUTPUT_ONLY];"),
-    Edit("proto/souverix/internal/v1/event.proto", "oneof body {", _NOTE_EVENT),
+    Edit(_EVENT_PROTO, "package souverix.internal.v1;", 'import "souverix/v1/options.proto";'),
+    Edit(_EVENT_PROTO, "oneof body {", _NOTE_EVENT),
     Edit(POLICY_API, "from __future__ import annotations\n", "from federation.events.aspects import POLICY_NOTE\n"),
     Edit(POLICY_API, "    kind = POLICY\n", _NOTE_METHODS),
 )

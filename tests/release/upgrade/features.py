@@ -67,7 +67,8 @@ def assert_rejected(cluster: MixedCluster, lagging: Collection[str]) -> None:
         with pytest.raises(ApiError, match=feature) as rejection:
             cluster.write(ROOT, request)
         assert rejection.value.reason == "VERSION_SKEW", rejection.value
-        assert set(re.findall(r"(\w+)-control \(", str(rejection.value))) == set(lagging), rejection.value
+        named = re.findall(r"(\w+)-control \(", str(rejection.value))
+        assert set(named) == set(lagging), f"the rejection names the wrong controllers: {rejection.value}"
 
 
 def assert_replicated(cluster: MixedCluster, domains: Collection[str]) -> None:
@@ -112,7 +113,8 @@ def edit_with_both_clis(cluster: MixedCluster, next_build: Build) -> None:
 
     def expect(build: Build, command: str, output: str, *, fails: bool = False) -> None:
         result = cluster.run_ctl(build, *command.split())
-        assert output in result.stdout and bool(result.returncode) == fails, result
+        assert output in result.stdout, result
+        assert bool(result.returncode) == fails, result
 
     expect(next_build, f"apply --yes -f {new_file}", "requires feature level", fails=True)
     expect(next_build, f"--allow-version-skew apply --yes -f {new_file}", "")

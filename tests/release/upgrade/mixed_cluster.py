@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import subprocess
 import sys
 import threading
@@ -129,6 +130,9 @@ class MixedCluster:
                 self.supervisor.retry(partial(self._assert_version, name))
             else:
                 self.reconfigure_nodes()
+                log_lines = federation.processes[name].log_path.read_text().splitlines()
+                *_, last_start = (line for line in log_lines if "agent_started" in line)
+                assert re.search(rf'version\W+{re.escape(build.version)}[" ]', last_start), last_start
             self._await_writes()
 
     def _assert_version(self, replica: str) -> None:
@@ -191,7 +195,8 @@ class MixedCluster:
         for domain, peer in ((parent, child), (child, parent)):
             leader = self.supervisor.leader(replicas_of(REGION)) if domain == REGION else f"{domain}/r1"
             verification = self._list_controllers(leader)[peer].verification
-            assert verification.verify_time.ToMilliseconds() >= since_ms and not verification.mismatch, (
+            assert not verification.mismatch, f"{domain} reports a mismatch with {peer}"
+            assert verification.verify_time.ToMilliseconds() >= since_ms, (
                 f"{domain} has not verified {peer}: {verification}"
             )
 
