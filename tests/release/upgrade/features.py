@@ -113,7 +113,7 @@ def edit_with_both_clis(cluster: MixedCluster, next_build: Build) -> None:
 
     def expect(build: Build, command: str, output: str, *, fails: bool = False) -> None:
         result = cluster.run_ctl(build, *command.split())
-        assert output in result.stdout, result
+        assert output in result.stdout + result.stderr, result
         assert bool(result.returncode) == fails, result
 
     expect(next_build, f"apply --yes -f {new_file}", "requires feature level", fails=True)

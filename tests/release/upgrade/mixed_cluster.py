@@ -22,6 +22,7 @@ from souverix.v1.audit_pb2 import ListAuditEntriesRequest
 from souverix.v1.controller_pb2 import Controller, GetStatusRequest, ListControllersRequest
 from souverix.v1.node_pb2 import GetNodeRequest
 from souverix.v1.policy_pb2 import CreatePolicyRequest
+from tests import forked_programs
 from tests.receivers import SyslogReceiver
 from tests.release.upgrade.builds import CURRENT_BUILD, Build
 from tools.chaos import checker, workload
@@ -103,17 +104,14 @@ class MixedCluster:
             client.call(request)
 
     def run_ctl(self, build: Build, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Runs a build's `souverixctl` against the root. The result's `stdout` includes the errors."""
+        """Runs a build's `souverixctl` against the root."""
         context = self.cluster.federation.context(ROOT)
         options = (f"--server={context.server}", f"--tls={context.tls}", "--timeout=60s")
-        return subprocess.run(
-            [sys.executable, "-P", "-m", "souverix.cli.main", *options, *arguments],
-            env={**environ, **build.environment, "COLUMNS": "1000"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        )
+        command = [sys.executable, "-P", "-m", "souverix.cli.main", *options, *arguments]
+        environment = {**environ, **build.environment, "COLUMNS": "1000"}
+        if build == CURRENT_BUILD:
+            return forked_programs.run(command, environment)
+        return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
     # Operations.
 
@@ -127,18 +125,17 @@ class MixedCluster:
             self.cluster.start(name)
             if name in ALL_REPLICAS:
                 self.builds[name] = build
-                self.supervisor.retry(partial(self._assert_version, name))
-            else:
-                self.reconfigure_nodes()
-                log_lines = federation.processes[name].log_path.read_text().splitlines()
-                *_, last_start = (line for line in log_lines if "agent_started" in line)
-                assert re.search(rf'version\W+{re.escape(build.version)}[" ]', last_start), last_start
+            self.supervisor.retry(partial(self._assert_version, name, build.version))
             self._await_writes()
 
-    def _assert_version(self, replica: str) -> None:
-        with self.replica_client(replica) as client:
-            version = client.call(GetStatusRequest()).version
-        assert version == self.builds[replica].version, f"{replica} runs {version}"
+    def _assert_version(self, process: str, expected: str) -> None:
+        if process in ALL_REPLICAS:
+            with self.replica_client(process) as client:
+                version = client.call(GetStatusRequest()).version
+        else:
+            log = self.cluster.federation.processes[process].log_path.read_text()
+            version = re.findall(r"agent_started .*version=(\S+)", log)[-1].strip('"')
+        assert version == expected, f"{process} runs {version}"
 
     def _await_writes(self) -> None:
         site_count = len(list_acknowledged(self.site_history))
@@ -167,8 +164,8 @@ class MixedCluster:
         self.write(ROOT, request)
 
         def assert_applied() -> None:
-            for domain, node in NODES.items():
-                twin = self.cluster.call(ROOT, GetNodeRequest(name=f"domains/{domain}/nodes/{node}")).node
+            for node in NODES.values():
+                twin = self.cluster.call(ROOT, GetNodeRequest(name=f"nodes/{node}")).node
                 reported = {component.name: dict(component.configuration) for component in twin.actual_state.components}
                 assert reported.get("app") == {"number": number}, f"{node} reports {reported}"
 
@@ -205,11 +202,13 @@ class MixedCluster:
         assert not self.mismatches, f"state mismatches were reported: {sorted(self.mismatches)}"
 
     def _watch_verdicts(self, stop: threading.Event) -> None:
-        while not stop.wait(2):
-            for replica in ALL_REPLICAS:
-                with suppress(ApiError):  # The replica is restarting.
-                    peers = self._list_controllers(replica).values()
-                    self.mismatches.update((replica, peer.domain) for peer in peers if peer.verification.mismatch)
+        with ExitStack() as stack:
+            clients = {replica: stack.enter_context(self.replica_client(replica)) for replica in ALL_REPLICAS}
+            while not stop.wait(2):
+                for replica, client in clients.items():
+                    with suppress(ApiError):  # The replica is restarting.
+                        peers = client.call(ListControllersRequest()).controllers
+                        self.mismatches.update((replica, peer.domain) for peer in peers if peer.verification.mismatch)
 
     def _list_controllers(self, replica: str) -> dict[str, Controller]:
         with self.replica_client(replica) as client:
