@@ -167,6 +167,19 @@ def test_a_binding_with_unknown_data_grants_nothing_and_can_be_deleted(fleet: Fl
     assert not root.attention("UNSUPPORTED_DATA")
 
 
+def test_a_revision_with_unknown_data_is_reported_only_until_it_is_superseded(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("create policy global/base --version app=1 --yes")
+    policy = root.api.GetPolicy(policy_pb2.GetPolicyRequest(name="domains/global/policies/base")).policy
+    key = Key("global", f"revisions/base.{policy.latest_revision}", aspects.POLICY_REVISION)
+    write_unvalidated(fleet, key, lambda record: record.spec.components["app"].MergeFromString(FUTURE_FIELD))
+    assert root.attention("UNSUPPORTED_DATA")
+
+    root.ctl("delete policy global/base --yes")
+    fleet.advance(seconds=3)
+    assert not root.attention("UNSUPPORTED_DATA")
+
+
 def test_a_supply_policy_with_an_unknown_field_is_reported_and_admits_nothing(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl("set supply-policy global --severity-limit high --allow-incomplete-scan")

@@ -9,9 +9,10 @@ from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.node_flags import HAS_UNKNOWN_DATA, may_have_flags
+from controller.fleet.revisions.history import get_policy_for_key, read_policy_history
 from controller.fleet.skew.builds import read_build
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS, list_unknown_features
-from controller.fleet.state_view import committed_state, get_authority_table, summarize_names
+from controller.fleet.state_view import StateView, committed_state, get_authority_table, summarize_names
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import CONTROLLER_BUILD
 from federation.state.applied import AppliedCommit
@@ -82,9 +83,19 @@ class VersionSkewTracker(Tracker):
 class UnsupportedDataTracker(Tracker):
     """Finds the subjects with unknown fields, enum values or event types. A source is "{domain}/{subject}"."""
 
+    def __init__(self, state_view: StateView) -> None:
+        super().__init__(state_view)
+        #: The sources that are revisions with unknown data, by the domain and ID of their policy.
+        self._revisions: dict[tuple[str, str], set[str]] = {}
+
     def affected_sources(self, applied: AppliedCommit) -> list[str]:
-        """Returns the subjects whose directives have changed."""
-        return sorted({f"{key.domain}/{key.subject}" for key in applied.select_keys(*DIRECTIVE_ASPECTS)})
+        """Returns the subjects whose directives have changed, and the revisions that this may have superseded."""
+        sources = set()
+        for key in applied.select_keys(*DIRECTIVE_ASPECTS):
+            sources.add(f"{key.domain}/{key.subject}")
+            if self._revisions and (policy := get_policy_for_key(key)):
+                sources.update(self._revisions.pop(policy, ()))
+        return sorted(sources)
 
     def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields the subjects that are in memory or flagged. A point-in-time view has none."""
@@ -103,6 +114,14 @@ class UnsupportedDataTracker(Tracker):
             return CheckResult()
         # A site's operators may be unable to read an ancestor's items, and they are the ones who must upgrade.
         is_inherited = not state.authority.is_within(domain, context.own_domain)
+        if subject.startswith("revisions/"):
+            # Nobody can edit or delete a revision, so its item must close when the revision is superseded.
+            policy, _, revision_id = subject.removeprefix("revisions/").partition(".")
+            self._revisions.setdefault((domain, policy), set()).add(source)
+            history = read_policy_history(state, domain, policy, context.own_domain if is_inherited else domain)
+            in_use = (history.latest, history.current, history.target, history.stable)
+            if not any(revision and revision.id == revision_id for revision in in_use):
+                return CheckResult()
         name = audit_resource_name(domain, subject)
         condition = Condition(
             UNSUPPORTED_DATA,
