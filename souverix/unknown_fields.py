@@ -47,7 +47,7 @@ def iter_unknown(
         if skip(field):
             continue
         for name, value_field, value in _iter_values(field, content):
-            if _can_gain_fields(value_field):
+            if can_gain_fields(value_field):
                 yield from iter_unknown(value, enums=enums, skip=skip, prefix=f"{prefix}{name}.")
             elif enums and value_field.enum_type and value not in value_field.enum_type.values_by_number:
                 yield f"{prefix}{name}={value}"
@@ -64,13 +64,13 @@ def can_contain_unknown_fields(descriptor: Any, path: str) -> bool:
     field = descriptor.fields_by_name[name]
     if _is_map(field):
         subpath = "value"
-    return can_contain_unknown_fields(field.message_type, subpath) if subpath else _can_gain_fields(field)
+    return can_contain_unknown_fields(field.message_type, subpath) if subpath else can_gain_fields(field)
 
 
 def _iter_values(field: Any, content: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yields the name, the field descriptor and the value of a singular field, or of each list or map element."""
     if _is_map(field):
-        value_field = field.message_type.fields_by_name["value"]
+        value_field = get_element_field(field)
         yield from ((f"{field.name}.{key}", value_field, content[key]) for key in sorted(content))
     elif field.is_repeated:
         yield from ((f"{field.name}[{index}]", field, value) for index, value in enumerate(content))
@@ -82,7 +82,13 @@ def _is_map(field: Any) -> bool:
     return bool(field.message_type and field.message_type.GetOptions().map_entry)
 
 
-def _can_gain_fields(field: Any) -> bool:
+def get_element_field(field: Any) -> Any:
+    """Returns the field that describes a map's values, or `field` itself if it is not a map."""
+    return field.message_type.fields_by_name["value"] if _is_map(field) else field
+
+
+def can_gain_fields(field: Any) -> bool:
+    """Returns False for scalars and for protobuf's well-known types, which never change and can be recursive."""
     return field.message_type is not None and field.message_type.file.package != "google.protobuf"
 
 
@@ -113,7 +119,7 @@ def _sort_fields(data: bytes, descriptor: Any) -> bytes:
         else:
             return data  # No release writes groups, so there is no order to restore.
         value, field = data[value_start:end], descriptor.fields_by_number.get(number)
-        if wire_type == _LENGTH_DELIMITED and field and _can_gain_fields(field):
+        if wire_type == _LENGTH_DELIMITED and field and can_gain_fields(field):
             value = _sort_fields(value, field.message_type)
         fields.append((number, data[start:value_start] + value))
     return b"".join(encoded_field for _, encoded_field in sorted(fields, key=itemgetter(0)))

@@ -19,6 +19,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from federation.events.codec import UNKNOWN_ASPECTS, Write
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import event_pb2
+from souverix.unknown_fields import can_gain_fields, get_element_field, has_unknown_fields
 from souverix.v1 import options_pb2
 
 #: The level of the first release, and of everything that declares no level.
@@ -72,12 +73,8 @@ def list_event_features(write: Write) -> list[Feature]:
 
 def list_features(message: Message) -> list[Feature]:
     """Returns the features that a message uses at any depth."""
-    # Copying is done in C, and is much faster than looking for unknown fields in every nested message.
-    known_part = type(message)()
-    known_part.CopyFrom(message)
-    known_part.DiscardUnknownFields()
     features = list(_iter_known_field_features(message))
-    if known_part.ByteSize() != message.ByteSize():
+    if has_unknown_fields(message):
         features += _iter_unknown_fields(message)
     return features
 
@@ -98,7 +95,7 @@ def _iter_known_field_features(message: Any) -> Iterator[Feature]:
             if isinstance(element, Message):
                 yield from _iter_known_field_features(element)
             elif levels.values and (level := levels.values.get(element)) != FIRST_LEVEL:
-                enum = _get_element_field(field).enum_type
+                enum = get_element_field(field).enum_type
                 if level is None:
                     yield Feature(f"value {element} of {enum.name}", None)
                 else:
@@ -110,7 +107,7 @@ def _iter_unknown_fields(message: Any) -> Iterator[Feature]:
     for entry in (unknown[index] for index in range(len(unknown))):
         yield Feature(f"field {entry.field_number} of {message.DESCRIPTOR.name}", None, str(entry.data))
     for field, value in message.ListFields():
-        if _is_own_message(_get_element_field(field).message_type):
+        if can_gain_fields(get_element_field(field)):
             for element in _get_elements(field, value):
                 yield from _iter_unknown_fields(element)
 
@@ -120,23 +117,12 @@ def _find_relevant_fields(message_type: Descriptor) -> dict[FieldDescriptor, _Fi
     """Returns the fields that declare a level, are enums, or contain such fields. No other field needs a visit."""
     fields = {}
     for field in message_type.fields:
-        element, level = _get_element_field(field), get_declared_level(field)
+        element, level = get_element_field(field), get_declared_level(field)
         values = element.enum_type.values if element.enum_type else ()
-        is_container = _is_own_message(element.message_type) and _find_relevant_fields(element.message_type)
+        is_container = can_gain_fields(element) and _find_relevant_fields(element.message_type)
         if level > FIRST_LEVEL or values or is_container:
             fields[field] = _FieldLevels(level, {value.number: get_declared_level(value) for value in values})
     return fields
-
-
-def _is_own_message(message_type: Descriptor | None) -> bool:
-    """Returns False for scalars and for protobuf's well-known types, which never change and can be recursive."""
-    return message_type is not None and message_type.file.package != "google.protobuf"
-
-
-def _get_element_field(field: Any) -> Any:
-    """Returns the field that describes a map's values, or `field` itself if it is not a map."""
-    is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
-    return field.message_type.fields_by_name["value"] if is_map else field
 
 
 def _get_elements(field: FieldDescriptor, value: Any) -> Any:

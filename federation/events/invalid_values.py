@@ -17,6 +17,8 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from souverix.unknown_fields import has_unknown_fields
+
 #: Range of a Timestamp: the years 1 to 9999.
 MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
 
@@ -55,10 +57,7 @@ def remove_invalid(message: Any) -> bool:
     Inside a `Struct`, an invalid value becomes null. Unknown fields are preserved unless any of them is malformed.
     """
     is_modified = _sanitize_known_fields(message)
-    known_fields_only = type(message)()
-    known_fields_only.CopyFrom(message)
-    known_fields_only.DiscardUnknownFields()
-    if known_fields_only.ByteSize() != message.ByteSize() and _has_malformed_fields(message):
+    if has_unknown_fields(message) and _has_malformed_fields(message):
         message.DiscardUnknownFields()
         return True
     return is_modified

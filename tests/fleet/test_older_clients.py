@@ -99,24 +99,17 @@ def test_an_agent_rejects_a_desired_state_with_a_new_field(fleet: Fleet, monkeyp
     assert "5061" in root.ctl("get drift n1").out
 
 
-@pytest.mark.parametrize("older_program", ["agent", "controller"])
-def test_a_command_with_a_new_field_is_rejected(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, older_program: str
-) -> None:
+def test_an_agent_rejects_a_command_with_a_new_field(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.add_node("n1")
     request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
-    if older_program == "agent":
-        change_results(monkeypatch, "action_for", lambda action: action.ping.MergeFromString(NEW_FIELD))
-    else:  # Accept the command, as a newer parent would.
-        monkeypatch.setattr("controller.rpc.calls.reject_unknown_fields", lambda request: None)
-        request.action.ping.MergeFromString(NEW_FIELD)
+    change_results(monkeypatch, "action_for", lambda action: action.ping.MergeFromString(NEW_FIELD))
 
     name = fleet.root.api.IssueCommand(request).command.name
     fleet.advance(seconds=5)
 
     description = fleet.root.ctl("describe command", name, "-o", "json").out
     assert "DELIVERY_STATE_REJECTED" in description
-    assert {"agent": "ping.#1999", "controller": "newer agent or controller"}[older_program] in description
+    assert "ping.#1999" in description
 
 
 def test_a_new_connectivity_mode_is_shown_as_unknown(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,6 @@ from federation.events.aspects import LIFECYCLE
 from souverix.agent.v1 import action_pb2
 from souverix.component_versions import is_downgrade
 from souverix.settings.applications import REMOVALS
-from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2
 
 #: How often to recheck conditions that do not depend on the time, such as a node's battery charge.
@@ -100,11 +99,8 @@ class DesiredStates:
 
         `apply_desired_state` only names the components to repair. Their specs follow through `maintained_state`.
         """
-        if has_unknown_fields(action):
-            # Dropping a field would change the command, and forwarding it could set a field that only the controller
-            # may set. The agent rejects an empty action.
-            return action_pb2.ResolvedAction()
-        # Both messages use the same field numbers.
+        # Both messages use the same field numbers. The deliverer withholds actions with unknown fields, which could
+        # otherwise set a field that only the controller may set.
         resolved_action = action_pb2.ResolvedAction.FromString(action.SerializeToString())
         if action.HasField("apply_desired_state"):
             assigned_node = self._read_node(domain, node)

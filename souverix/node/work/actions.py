@@ -49,9 +49,7 @@ def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
     """Returns the handler for an action. Raises CommandRejected if this agent does not support it."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
-        raise CommandRejected(
-            f"the action needs a newer agent or controller (this agent supports: {', '.join(sorted(HANDLERS))})"
-        )
+        raise CommandRejected(f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})")
     check_supported(action, "the command")
     return handler
 
