@@ -20,7 +20,7 @@ from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRou
 from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.provenance import Author, derive_provenance
-from controller.fleet.skew.admission import check_version_skew
+from controller.fleet.skew.admission import VersionSkewChecker
 from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
@@ -34,7 +34,7 @@ from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, Savepoint
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 from souverix.v1.build_pb2 import Build
@@ -96,6 +96,8 @@ class WriteContext(NamedTuple):
     add_audit_details: Callable[[dict[str, str]], None] = lambda _: None
     #: The client that makes the write. None for writes that do not come from a client.
     author: Author | None = None
+    #: Checks the events since a savepoint for version skew. Like `check_rules`, it lets items fail individually.
+    check_skew: Callable[[Savepoint], object] = lambda _: None
 
     def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
         """Drafts an event, attributed to this request, that sets `aspect` of `subject` in `domain` to `body`.
@@ -303,6 +305,7 @@ class Writer:
                 self._check_not_forwarded(call)
         savepoint = proposal.mark()
         details: dict[str, str] = {}
+        check_skew = VersionSkewChecker(proposal, self._get_own_build(), has_override=call.caller.allows_version_skew)
         context = WriteContext(
             proposal,
             call.caller.principal,
@@ -310,6 +313,7 @@ class Writer:
             call.request_id,
             digest,
             add_audit_details=details.update,
+            check_skew=check_skew,
             author=Author(
                 call.caller.principal,
                 call.caller.client,
@@ -318,8 +322,7 @@ class Writer:
             ),
         )
         call.decide(context)
-        has_override = call.caller.allows_version_skew
-        details |= check_version_skew(proposal, savepoint, self._get_own_build(), has_override=has_override)
+        details |= check_skew(savepoint)
         drafts = proposal.drafts_since(savepoint)
         closed_conflicts = tuple(
             _build_closed_conflict(stream.domain, write) for stream, write in drafts if write.resolves

@@ -13,10 +13,11 @@ import grpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 
+from controller.fleet.enrollment import hardware
 from federation.events import aspects, codec, features
 from federation.events.identifiers import Key, Lane
 from federation.writes.proposal import Proposal
-from souverix.v1 import command_pb2, controller_pb2, policy_pb2
+from souverix.v1 import command_pb2, controller_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2
 from souverix.version import VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.theft import replica_of
@@ -238,3 +239,86 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
         assert "an unknown event type" in item.cause
         assert not controller.attention("STATE_MISMATCH")
     assert "cannot copy" in get_rejection(root, "set placement edge-7 --domain zone")
+
+
+def test_each_new_use_of_a_feature_needs_an_override(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+    fleet.root.ctl("create policy global/base --version app=1 --yes")
+    assign_level_2("target_version")
+    assert "VERSION_SKEW" in get_rejection(fleet.root, "set policy global/base --version sip=1 --yes")
+
+
+def test_the_items_of_a_batch_are_checked_separately(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+    fleet.root.ctl("create node tagged --tag edge")
+    fleet.root.ctl("create node untagged")
+    assign_level_2("tags")
+    request = node_pb2.BatchUpdateNodesRequest()
+    for name in ("nodes/tagged", "nodes/untagged"):
+        request.items.add(node={"name": name, "spec": {"tags": ["edge"], "labels": {"rack": "a"}}})
+
+    results = fleet.root.api.BatchUpdateNodes(request).results
+    assert [result.status.reason for result in results] == ["", "VERSION_SKEW"]
+
+
+def import_key(fleet: Fleet, fingerprint: str, *tags: str) -> None:
+    request = endorsement_pb2.ImportEndorsementKeysRequest(domain="global", replace=True)
+    request.entries.add(fingerprint=fingerprint, node="edge-7", tags=tags)
+    fleet.root.api.ImportEndorsementKeys(request)
+
+
+def test_a_replacement_is_not_exempt_as_a_deletion(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
+    import_key(fleet, "a" * 64)
+    assign_level_2("tags")
+    with pytest.raises(grpc.RpcError) as rejection:
+        import_key(fleet, "b" * 64, "edge")
+    assert "requires feature level 2" in str(rejection.value.details())
+
+
+def test_an_endorsement_key_with_an_unknown_field_admits_no_tpm(fleet: Fleet) -> None:
+    state, fingerprint = replica_of(fleet.root).state, "a" * 64
+    import_key(fleet, fingerprint)
+    assert hardware.find_listing(state, "global", fingerprint)
+
+    write_unvalidated(fleet, Key("global", hardware.get_entry_subject(fingerprint), aspects.ENDORSEMENT_KEY))
+    assert not hardware.find_listing(state, "global", fingerprint)
+    assert not hardware.listing_domain(state, "global", "edge-7", fingerprint)
+
+
+def test_a_job_with_an_unknown_field_waits(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controller.rpc.calls.reject_unknown_fields", lambda request: None)  # Like a newer parent.
+    root = fleet.root
+    fleet.add_node("edge-7")
+    request = job_pb2.CreateJobRequest(domain="global", job_id="probe", spec={"action": {"ping": {}}})
+    request.spec.MergeFromString(FUTURE_FIELD)
+    root.api.CreateJob(request, metadata=[("souverix-allow-version-skew", "true")])
+    fleet.advance(seconds=10)
+
+    assert not list(replica_of(root).state.iter_subjects("global", "commands"))
+    assert root.attention("UNSUPPORTED_DATA")
+
+
+def test_a_node_in_an_unknown_phase_can_be_wiped(fleet: Fleet) -> None:
+    fleet.add_node("edge-7")
+    write_unvalidated(
+        fleet, Key("global", "nodes/edge-7", aspects.LIFECYCLE), lambda state: setattr(state, "phase", 99)
+    )
+    fleet.root.ctl("set lifecycle edge-7 start-emergency-decommission --reason stolen")
+
+
+def test_aborting_and_deleting_a_staged_policy_need_no_override(
+    fleet: Fleet, assign_level_2: Callable[[str], None]
+) -> None:
+    root = fleet.root
+    fleet.add_node("edge-7")
+    root.ctl("create policy global/base --config app:port=1 --soak-time 1h --yes")
+    assign_level_2("soak_time")
+    fleet.advance(seconds=3)
+    root.ctl("rollout abort global/base --reason test")
+    root.ctl("delete policy global/base --yes")
+
+
+def test_the_event_log_says_that_it_withholds_unknown_fields(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/base --policy-version v1 --yes")
+    write_unvalidated(fleet, Key("global", "policies/base", aspects.POLICY))
+
+    events = fleet.root.api.ListLogEvents(controller_pb2.ListLogEventsRequest()).events
+    assert [list(event.withheld_fields) for event in events if event.type == "policy"] == [["unknown_fields"], []]

@@ -220,9 +220,11 @@ class NodeBatches(ServicePart):
 
 def _decide_item(change: NodeWrite, context: WriteContext) -> None:
     """Adds one batch item's write to the proposed commit and checks it against the applicable rules."""
+    savepoint = context.proposal.mark()
     change.decide(context)
     if context.check_rules is not None:
         context.check_rules(context)
+    context.check_skew(savepoint)
 
 
 def _check_item(item: Any) -> None:

@@ -48,6 +48,8 @@ class TpmListing(NamedTuple):
     domain: str
     node: str
     node_spec: NodeSpec
+    #: False if the entry has fields from a later release, which could restrict it. It then admits no TPM.
+    is_supported: bool = True
 
 
 class ManufacturerVerdict(NamedTuple):
@@ -80,7 +82,7 @@ def iter_listings(state_view: StateView, fingerprint: str) -> Iterator[TpmListin
     for domain in get_subject_domains(state_view, subject):
         entry = read_key_entry(state_view, domain, subject)
         if entry is not None and entry.fingerprint == fingerprint and is_known_domain(state_view, domain):
-            yield TpmListing(domain, entry.node, build_entry_node_spec(entry))
+            yield TpmListing(domain, entry.node, build_entry_node_spec(entry), is_understood(entry))
 
 
 def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> TpmListing | None:
@@ -90,7 +92,7 @@ def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> Tp
     """
     entries = iter_listings(state_view, fingerprint)
     matches = [entry for entry in entries if enrolling_domain(state_view, entry.domain) == own_domain]
-    return matches[0] if len(matches) == 1 else None
+    return matches[0] if len(matches) == 1 and matches[0].is_supported else None
 
 
 def verify_manufacturer(
@@ -183,11 +185,15 @@ def listing_domain(state_view: StateView, domain: str, node: str, fingerprint: s
     the node's former domains under the same controller.
     """
     for listing in iter_listings(state_view, fingerprint):
-        if listing.node == node and (
-            listing.domain in path_to(state_view, domain)
-            or (
-                listing.domain in get_subject_domains(state_view, f"nodes/{node}")
-                and enrolling_domain(state_view, listing.domain) == enrolling_domain(state_view, domain)
+        if (
+            listing.node == node
+            and listing.is_supported
+            and (
+                listing.domain in path_to(state_view, domain)
+                or (
+                    listing.domain in get_subject_domains(state_view, f"nodes/{node}")
+                    and enrolling_domain(state_view, listing.domain) == enrolling_domain(state_view, domain)
+                )
             )
         ):
             return listing.domain

@@ -11,6 +11,7 @@ from controller.fleet.revisions.sites import find_site, read_clearance_ms
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, exists, get_authority_table
 from federation.events.aspects import EXISTENCE, JOB
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from souverix.unknown_fields import serialize_canonical
 from souverix.v1 import job_pb2, node_pb2
@@ -83,7 +84,9 @@ def why_unapproved(job: Job) -> str:
 def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:
     """Returns the constraints, freezes and missing approvals that delay a job in a domain at `now_ms`."""
     restrictions = get_restrictions(state_view, domain, job.name, now_ms)
-    if reason := why_unapproved(job):
+    # An unknown field could narrow the job to fewer nodes.
+    reason = why_unapproved(job) if is_understood(job.spec) else "the job needs a newer controller"
+    if reason:
         restrictions.levels.append(ConstraintLevel(job.name, node_pb2.Constraints(), blocker=reason))
     return restrictions
 

@@ -13,7 +13,7 @@ For example, with a role of level 2 and a zone at level 1:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from controller.fleet.skew.builds import read_build
@@ -67,29 +67,50 @@ def find_lagging_controllers(
     return {controller: build for controller, build in builds.items() if not build or build.feature_level < level}
 
 
-def check_version_skew(
-    proposal: Proposal, savepoint: Savepoint, own_build: Build | None, *, has_override: bool
-) -> dict[str, str]:
-    """Checks the events drafted since `savepoint`. Returns the audit details of an override that was needed.
+class VersionSkewChecker:
+    """Checks the events of one request. Reads a domain's recipients once, however many items the request has."""
 
-    Raises `VersionSkew` if the write needs an override that the caller has not given, or that is not possible.
-    """
-    changes = list(_iter_changes(proposal, savepoint))
-    if not changes:
-        return {}
-    keys = proposal.replaced_since(savepoint)
-    if any(key.aspect.options.revokes for key in keys):
-        return {}
-    for change in changes:
-        _check_core_event(proposal, change.key, own_build)
-    if any(key.aspect == EXISTENCE and not exists(proposal, key.domain, key.subject) for key in keys):
-        return {}  # A deletion can withdraw access, and is how an operator gets rid of unsupported data.
-    details: dict[str, str] = {}
-    for error in (*_find_erasures(proposal, changes), *_find_unsupported_features(proposal, changes, own_build)):
-        if not has_override:
-            raise error
-        details |= {name: value for name, value in error.metadata.items() if name not in ("domain", "next_step")}
-    return details
+    def __init__(self, proposal: Proposal, own_build: Build | None, *, has_override: bool) -> None:
+        self._proposal = proposal
+        self._own_build = own_build
+        self._has_override = has_override
+        self._lagging: dict[tuple[str, int], str] = {}
+
+    def __call__(self, savepoint: Savepoint) -> dict[str, str]:
+        """Checks the events drafted since `savepoint`. Returns the audit details of an override that was needed.
+
+        Raises `VersionSkew` if the write needs an override that the caller has not given, or that is not possible.
+        """
+        proposal = self._proposal
+        changes = list(_iter_changes(proposal, savepoint))
+        if not changes:
+            return {}
+        keys = proposal.replaced_since(savepoint)
+        if any(key.aspect.options.revokes for key in keys):
+            return {}
+        for change in changes:
+            _check_core_event(change.key, self._get_lagging)
+        if _is_deletion(proposal, keys):
+            return {}  # A deletion can withdraw access, and is how an operator gets rid of unsupported data.
+        details: dict[str, str] = {}
+        for error in (*_find_erasures(proposal, changes), *_find_unsupported_features(changes, self._get_lagging)):
+            if not self._has_override:
+                raise error
+            details |= {name: value for name, value in error.metadata.items() if name not in ("domain", "next_step")}
+        return details
+
+    def _get_lagging(self, domain: str, level: int) -> str:
+        if (domain, level) not in self._lagging:
+            self._lagging[domain, level] = _describe_lagging(self._proposal, domain, level, self._own_build)
+        return self._lagging[domain, level]
+
+
+def _is_deletion(proposal: Proposal, keys: Collection[Key]) -> bool:
+    """Returns whether a write deletes a resource, without creating or editing another."""
+    deletes = any(key.aspect == EXISTENCE and not exists(proposal, key.domain, key.subject) for key in keys)
+    return deletes and not any(
+        key.aspect in _EDITED_ASPECTS and exists(proposal, key.domain, key.subject) for key in keys
+    )
 
 
 def _iter_changes(proposal: Proposal, savepoint: Savepoint) -> Iterator[_Change]:
@@ -106,12 +127,12 @@ def _iter_changes(proposal: Proposal, savepoint: Savepoint) -> Iterator[_Change]
             yield _Change(key, old, new)
 
 
-def _check_core_event(proposal: Proposal, key: Key, own_build: Build | None) -> None:
+def _check_core_event(key: Key, get_lagging: Callable[[str, int], str]) -> None:
     """Raises `VersionSkew` if a recipient would ignore an event that decides which other events are valid."""
     level = get_aspect_level(key.aspect)
     if level == FIRST_LEVEL or not key.aspect.options.HasField("core"):
         return
-    if lagging := _describe_lagging(proposal, key.domain, level, own_build):
+    if lagging := get_lagging(key.domain, level):
         raise VersionSkew(
             f"the write uses the event type {key.aspect}, which requires feature level {level}, but would reach "
             f"{lagging}. This cannot be overridden, because controllers would disagree about which events are valid",
@@ -136,19 +157,19 @@ def _find_erasures(proposal: Proposal, changes: Iterable[_Change]) -> Iterator[V
             )
 
 
-def _find_unsupported_features(
-    proposal: Proposal, changes: list[_Change], own_build: Build | None
-) -> Iterator[VersionSkew]:
-    # Compare per domain, because a write can repeat a value in a new record, such as a policy's revision.
+def _find_unsupported_features(changes: list[_Change], get_lagging: Callable[[str, int], str]) -> Iterator[VersionSkew]:
     existing = {(change.key.domain, feature) for change in changes for feature in change.old}
     levels_by_domain: defaultdict[str, dict[str, int]] = defaultdict(dict)
-    for key, _, new in changes:
-        for feature in new:
-            if (key.domain, feature) not in existing:
-                levels_by_domain[key.domain][feature.name] = feature.level or FEATURE_LEVEL + 1
+    for key, old, new in changes:
+        if key.aspect in _EDITED_ASPECTS:
+            added = list(Counter(new) - Counter(old))
+        else:  # A derived record, such as a policy's revision, repeats the values of another record.
+            added = [feature for feature in new if (key.domain, feature) not in existing]
+        for feature in added:
+            levels_by_domain[key.domain][feature.name] = feature.level or FEATURE_LEVEL + 1
     for domain, levels in levels_by_domain.items():
         level = max(levels.values())
-        if lagging := _describe_lagging(proposal, domain, level, own_build):
+        if lagging := get_lagging(domain, level):
             names = summarize_names(sorted(name for name in levels if levels[name] == level), MAX_NAMES)
             yield VersionSkew(
                 f"the write uses {names}, which requires feature level {level}, but would reach {lagging}",

@@ -22,6 +22,7 @@ from federation.events.names import format_event_name
 from federation.rules.validity import FINAL_REASONS
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
+from souverix.unknown_fields import has_unknown_fields
 from souverix.v1 import event_log_pb2, options_pb2
 
 #: A name is much longer than its stored form, so a forged context could otherwise exceed the message size limit.
@@ -127,4 +128,6 @@ def _set_value(event: event_log_pb2.LogEvent, write: Write) -> None:
     }
     value.CopyFrom(type(value)(**public_fields))
     # Fields from a newer release cannot be searched for secrets.
-    value.DiscardUnknownFields()
+    if has_unknown_fields(body):
+        value.DiscardUnknownFields()
+        event.withheld_fields.append("unknown_fields")
