@@ -155,7 +155,7 @@ def has_tls_key(certificate: x509.Certificate) -> bool:
 
 def compute_certificate_key_hash(certificate: x509.Certificate) -> bytes:
     """Returns the SHA-256 of a certificate's public key, which is unchanged when a CA certificate is reissued."""
-    return public_key_hash(certificate.public_key())  # type: ignore[arg-type]  # all public keys serialise alike
+    return public_key_hash(certificate.public_key())
 
 
 def certificate_identity(certificate: x509.Certificate) -> Identity:

@@ -49,7 +49,7 @@ def build_sbom(digests: Mapping[Path, str], version: str, commit: str) -> dict[s
 
 def _list_components(archive: Path) -> list[Component]:
     components = {
-        component.get("purl", component["name"]): component
+        component.get("purl") or component["name"]: component
         for path, content in _iter_files(archive)
         for component in _identify(archive, path, content)
     }

@@ -492,7 +492,7 @@ def read_record(directory: Path, kind: type[T]) -> T | None:
     """Reads a target or record, or returns None if there is none. Raises ValueError if it is corrupt, or OSError."""
     file = directory / (TARGET_FILE if kind is Target else RECORD_FILE)
     try:
-        return cast(T, _parse_polled_record(file.read_bytes(), kind, file))
+        return cast(T, _parse_polled_file(file, file.read_bytes()))
     except FileNotFoundError:
         return None
 
@@ -504,8 +504,10 @@ def encode_record(record: Target | ComponentRecord) -> bytes:
 
 # The agent polls its records every second, and they rarely change.
 @lru_cache(maxsize=16)
-def _parse_polled_record(content: bytes, kind: type, file: Path) -> Any:
-    return parse_record(content, kind, file)
+def _parse_polled_file(file: Path, content: bytes) -> Target | ComponentRecord:
+    if file.name == TARGET_FILE:
+        return parse_record(content, Target, file)
+    return parse_record(content, ComponentRecord, file)
 
 
 def parse_record(content: bytes, kind: type[T], file: Path) -> T:
