@@ -126,13 +126,13 @@ def test_a_ranking_bug_is_reported(fleet: Fleet, transport: str) -> None:
 def test_events_that_sync_never_sends_are_reported(
     fleet: Fleet, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    root, (zone, sync) = fleet.root, add_zone(fleet, transport)
     is_sent = LinkScope.is_sent
 
     def omit_root_state(scope: LinkScope, stream: StreamId) -> bool:
         return is_sent(scope, stream) and (stream.domain, stream.lane) != ("global", Lane.STATE)
 
     monkeypatch.setattr(LinkScope, "is_sent", omit_root_state)
+    root, (zone, sync) = fleet.root, add_zone(fleet, transport)
     create_nodes(root, "n", 1)
     sync()
 

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 
+from controller.replica.directory import ReplicaDirectory
 from federation.events import aspects, codec, features
 from federation.events.identifiers import Key, Lane
 from federation.writes.proposal import Proposal
-from souverix.v1 import command_pb2, controller_pb2, policy_pb2
+from souverix.v1 import command_pb2, controller_pb2, policy_pb2, replica_pb2
 from souverix.version import VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.theft import replica_of
@@ -101,6 +103,21 @@ def test_bundles_carry_versions_and_excessive_skew_is_reported(fleet: Fleet) -> 
 
     restart_at_level(fleet, 4, root)
     assert not root.attention("VERSION_SKEW")
+
+
+def test_a_controller_publishes_the_level_of_its_oldest_replica(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    restart_at_level(fleet, 2, zone)
+    assert list_levels(fleet.root) == [1, 2]
+
+    standby = replica_pb2.Replica(id="r2", build={"version": "0.1.0", "feature_level": 1})
+    never_started = replica_pb2.Replica(id="r3")
+    directory = ReplicaDirectory(replica_of(zone))
+    records = [standby.SerializeToString(), never_started.SerializeToString()]
+    directory.etcd = AsyncMock(records=AsyncMock(return_value=records))
+    fleet.clock.run(directory.read())
+    fleet.advance(seconds=3)
+    assert list_levels(fleet.root) == [1, 1]
 
 
 def test_a_write_is_rejected_while_one_of_its_recipients_lags(
