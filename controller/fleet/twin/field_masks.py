@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from federation.errors import InvalidField, InvalidWrite
 
@@ -53,10 +52,6 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
     merged = type(old)()
     merged.CopyFrom(old)
     if not mask.paths:
-        if (numbers := _get_unknown_numbers(new)) and numbers >= _get_unknown_numbers(old):
-            # Merging would append to the unknown fields instead of replacing them, and they cannot be cleared singly.
-            merged = type(old)()
-            FieldMask(paths=[descriptor.name for descriptor, _ in old.ListFields()]).MergeMessage(old, merged)
         for descriptor, _ in new.ListFields():
             merged.ClearField(descriptor.name)
         merged.MergeFrom(new)
@@ -70,11 +65,6 @@ def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:
         return new
     mask.MergeMessage(new, merged, replace_message_field=True, replace_repeated_field=True)
     return merged
-
-
-def _get_unknown_numbers(message: Message) -> set[int]:
-    unknown = UnknownFieldSet(message)
-    return {unknown[index].field_number for index in range(len(unknown))}
 
 
 def _is_map_of_messages(field: Any) -> bool:
