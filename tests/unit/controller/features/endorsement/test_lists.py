@@ -76,12 +76,12 @@ async def test_manufacturer_file_can_be_imported_unmodified(root: Controller) ->
     assert not hardware.admits_tpms(root.state, "global")
     assert "202 endorsement keys imported, 0 unchanged" in await run(root, command)
     assert "0 endorsement keys imported, 202 unchanged" in await run(root, command)
-    assert hardware.find_listing(root.state, "global", fingerprint(first)) == (
-        "north",
-        "sn-a",
-        NodeSpec(labels={"rack": "7"}, tags=["till", "eu"]),
+    assert hardware.find_listing(root.state, "global", fingerprint(first)) == hardware.TpmListing(
+        "north", "sn-a", NodeSpec(labels={"rack": "7"}, tags=["till", "eu"])
     )
-    assert hardware.find_listing(root.state, "global", fingerprint(second)) == ("south", "sn-b", NodeSpec())
+    assert hardware.find_listing(root.state, "global", fingerprint(second)) == hardware.TpmListing(
+        "south", "sn-b", NodeSpec()
+    )
 
 
 async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Controller) -> None:
