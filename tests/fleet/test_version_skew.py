@@ -296,6 +296,7 @@ def test_an_endorsement_key_with_an_unknown_field_admits_no_tpm(fleet: Fleet) ->
 
     write_unvalidated(fleet, Key("global", hardware.get_entry_subject(fingerprint), aspects.ENDORSEMENT_KEY))
     assert not hardware.find_listing(state, "global", fingerprint)
+    assert hardware.find_listing(state, "global", fingerprint, include_unsupported=True)
     assert not hardware.listing_domain(state, "global", "edge-7", fingerprint)
 
 

@@ -85,14 +85,16 @@ def iter_listings(state_view: StateView, fingerprint: str) -> Iterator[TpmListin
             yield TpmListing(domain, entry.node, build_entry_node_spec(entry), is_understood(entry))
 
 
-def find_listing(state_view: StateView, own_domain: str, fingerprint: str) -> TpmListing | None:
+def find_listing(
+    state_view: StateView, own_domain: str, fingerprint: str, *, include_unsupported: bool = False
+) -> TpmListing | None:
     """Returns a TPM's allowlist entry, searching the domains whose nodes enroll at the controller of `own_domain`.
 
     Returns None unless exactly one entry matches. Controllers can create duplicate entries during a partition.
     """
     entries = iter_listings(state_view, fingerprint)
     matches = [entry for entry in entries if enrolling_domain(state_view, entry.domain) == own_domain]
-    return matches[0] if len(matches) == 1 and matches[0].is_supported else None
+    return matches[0] if len(matches) == 1 and (include_unsupported or matches[0].is_supported) else None
 
 
 def verify_manufacturer(

@@ -449,7 +449,9 @@ class TpmJoinEvaluator:
         if any(key in released_keys for key in self._applicant.manufacturers):
             return "the endorsement key is registered, but this TPM was previously released from the node"
         if self._active_binding is not None:
-            current_listing = find_listing(self._state_view, self._context.domain, self._active_binding.endorsement_key)
+            current_listing = find_listing(
+                self._state_view, self._context.domain, self._active_binding.endorsement_key, include_unsupported=True
+            )
             if current_listing is not None and current_listing.node == self._node:
                 return "the endorsement key is registered, but the node's current TPM is also still registered"
         elif self._case == tpm_pb2.TPM_CASE_OTHER_MACHINE and not self._awaits_hardware():
