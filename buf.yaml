@@ -11,7 +11,8 @@ lint:
     - proto/souverix/etcdrpc
 breaking:
   use:
-    - WIRE
+    # Resource files and JSON output refer to fields and enum values by name.
+    - WIRE_JSON
     # Callers of earlier releases name a method by its package, service and name.
     - PACKAGE_NO_DELETE
     - PACKAGE_SERVICE_NO_DELETE

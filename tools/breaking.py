@@ -1,11 +1,11 @@
-"""Checks that the protobuf contract is compatible with its baseline, and that the baseline has all records that decide
-about other events (docs/develop/code.md).
+"""Checks the protobuf schema against the previous release, by the rules in "Change the API" (docs/develop/code.md).
 
 The baseline is the last commit that changed `proto/BASELINE`. Unlike a recorded hash, this survives a rebase.
 """
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -30,16 +30,20 @@ BASELINE = "proto/BASELINE"
 #: controller merges the same values and acts on the records after it is upgraded.
 VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 
-#: StateView that decide whether other events count, and for how much. If one controller does not know them, its state
-#: differs from that of the others.
+#: Event types that affect the validity or rank of other events. A controller that does not know one would diverge.
 DECIDING = (GRANTING_ASPECTS | CLOSING_ASPECTS | ACCUMULATING_ASPECTS | {"genesis", "existence"}) - VOIDING_NOTHING
 
-#: Those of them that this release reads, but does not write yet. After it is released, they can be written.
+#: The `DECIDING` event types that this release reads, and that only the next release may write.
 ONLY_READ: frozenset[str] = frozenset()
 
 
 def _git(*arguments: str) -> bytes:
     return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+
+
+def _read_feature_level(commit: str) -> int:
+    (level,) = re.findall(rb"^FEATURE_LEVEL = (\d+)", _git("show", f"{commit}:souverix/version.py"), re.MULTILINE)
+    return int(level)
 
 
 def find_unmarked_additions(baseline: FileDescriptorSet, level: int) -> Iterator[str]:
@@ -81,13 +85,18 @@ def main() -> int:
         buf = subprocess.run(["buf", "breaking", "--against", baseline], cwd=ROOT, check=False)
         known = Path(baseline, "proto/souverix/internal/v1/event.proto").read_text()
         image = subprocess.check_output(["buf", "build", "--as-file-descriptor-set", "-o", "-", baseline])
-    if unmarked := sorted(find_unmarked_additions(FileDescriptorSet.FromString(image), FEATURE_LEVEL)):
-        print(f"{', '.join(unmarked)}: added since the baseline, but not declared with feature level {FEATURE_LEVEL}")
+    schema, next_level = FileDescriptorSet.FromString(image), _read_feature_level(commit) + 1
+    # An addition must match both levels, so none passes until FEATURE_LEVEL has been incremented.
+    if unmarked := {name for level in (next_level, FEATURE_LEVEL) for name in find_unmarked_additions(schema, level)}:
+        print(
+            f"{', '.join(sorted(unmarked))}: additions since the baseline must declare feature level {next_level}, "
+            f"and FEATURE_LEVEL in souverix/version.py must be {next_level}"
+        )
         return 1
     early = sorted(name for name in DECIDING - ONLY_READ if f" {name} = " not in known)
     if early:
         print(
-            f"{', '.join(early)}: the baseline does not know these records, which decide about other events. Read "
+            f"{', '.join(early)}: the baseline does not know these event types, which affect other events. Read "
             "them in this release, name them in ONLY_READ, and write them in the next one"
         )
         return 1

@@ -26,8 +26,8 @@ def commit(repository: Path) -> None:
 def clone(tmp_path: Path) -> Path:
     """A repository with the contract and the check, whose only commit is the baseline."""
     shutil.copytree(ROOT / "proto", tmp_path / "proto")
-    (tmp_path / "tools").mkdir()
-    for name in ("buf.yaml", "tools/breaking.py"):
+    for name in ("buf.yaml", "souverix/version.py", "tools/breaking.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
     commit(tmp_path)
@@ -61,6 +61,20 @@ def test_field_type_change_is_reported_until_the_baseline_is_updated(clone: Path
     assert "skipped" in check(clone).stdout
     commit(clone)
     assert "nothing is broken" in check(clone).stdout
+
+
+def test_addition_without_a_level_fails_even_if_the_feature_level_was_not_incremented(clone: Path) -> None:
+    build = clone / "proto" / "souverix" / "v1" / "build.proto"
+    text = build.read_text()
+    build.write_text(text.replace("string version = 1;", ""))
+    (clone / "proto" / "BASELINE").write_text("- A release without the field.\n")
+    commit(clone)
+    build.write_text(text)
+
+    done = check(clone)
+
+    assert done.returncode == 1
+    assert "Build.version: additions since the baseline must declare feature level" in done.stdout
 
 
 def test_a_missing_baseline_fails_the_check(clone: Path) -> None:
