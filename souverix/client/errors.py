@@ -46,8 +46,8 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     ),
     grpc.StatusCode.DEADLINE_EXCEEDED: "retry with a longer `timeout_s`",
     grpc.StatusCode.UNIMPLEMENTED: (
-        "the controller may be too old to support this request; compare `souverixctl --version` with "
-        "`souverixctl federation status`"
+        "the controller or the domain's master-of-record may be too old; compare `souverixctl --version` with "
+        "`souverixctl get controllers`"
     ),
     "CERTIFICATE_AUTHORITY_WITHDRAWN": "ask a fleet-admin for a join token and pass it to `souverixctl auth join`",
     "DOMAIN_OUT_OF_SCOPE": "use `server` to connect to that domain's controller or one of its ancestors",

@@ -38,6 +38,8 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
 
     def check(self, spec: Any) -> None:
         """Validates a role binding spec. Raises `InvalidWrite` if it is invalid."""
+        if spec.role not in options_pb2.Role.values():
+            raise InvalidField("spec.role", f"is {spec.role}, an unknown role that may need a newer controller")
         if spec.role not in BINDABLE_ROLES:
             raise InvalidField("spec.role", "must be set to a role, such as viewer or operator")
         if not 1 <= len(spec.members) <= MAX_MEMBERS:
