@@ -38,7 +38,7 @@ from controller.fleet.desired.software import describe_exposed_purge
 from controller.fleet.desired.sources import find_winning_contributions
 from controller.fleet.documents import get_value
 from controller.fleet.domain_rules import path_to
-from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.drift_waivers import CONFIGURATION_FIELD, UPDATER_FIELD, VERSION_FIELD
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.revisions.history import Revision, histories_on_path, parse_generation, read_revision
 from controller.fleet.state_view import StateView, committed_state
@@ -429,6 +429,15 @@ class AssignedNode:
             if field in declared_versions
             and version not in (declared_versions[field], self.report.get_component_state(field.component).version)
         }
+        # The same holds for a pending configuration in which another source replaces some of the policy's keys.
+        rendered_spec = self._render(new_state)
+        merge_result = _MergeResult(new_state, rendered_spec.guarded)
+        overridden_names.update(
+            expected.name
+            for expected in self.expected_components(rendered_spec, affected_names)
+            if expected.config_hash not in ("", self.report.get_component_state(expected.name).config_hash)
+            and merge_result.overriding_source(policy, configuration_of=expected.name)
+        )
         return failed_names | (affected_names - overridden_names)
 
     # Policy status.
@@ -510,11 +519,16 @@ class _MergeResult:
         self._specs = {policy.name: policy.spec for policy in effective.policies}
         self._winners = cache(lambda field, keys: find_winning_contributions(effective.contributions[field], keys))
 
-    def overriding_source(self, policy: str) -> str:
-        """Returns the name of a policy or node that overrides a value of `policy`, or an empty string if none does."""
+    def overriding_source(self, policy: str, *, configuration_of: str = "") -> str:
+        """Returns the name of a policy or node that overrides a value of `policy`, or an empty string if none does.
+
+        If `configuration_of` names a component, only that component's configuration is considered.
+        """
         effective = self._effective
         for field in list_declared_fields(self._specs[policy]) if policy in self._specs else ():
             if not field.component:
+                continue
+            if configuration_of and (field.component, field.name) != (configuration_of, CONFIGURATION_FIELD):
                 continue
             contributions = effective.contributions.get(field, ())
             policy_contribution = next(

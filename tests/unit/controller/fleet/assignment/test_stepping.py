@@ -156,6 +156,14 @@ def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration()
     assert site.step() is StartResult.PINNED
 
 
+def test_a_retry_does_not_use_overriding_configuration_keys_as_its_canary() -> None:
+    site = running({"sip": spec("1.0", port=1, expires=1)})
+    site.override(sip=spec(port=9))
+    site.edit({"sip": spec("1.0", port=2, expires=1)})
+    site.control("RETRY")
+    assert site.step() is StartResult.PINNED
+
+
 def test_an_edit_is_delivered_until_it_is_applied_but_drift_is_not_repaired() -> None:
     site = running()
     site.edit(V2, strategy=None)
