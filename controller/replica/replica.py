@@ -180,6 +180,7 @@ class Replica:
             self.durability,
             forwarder,
             config.controller.domain,
+            self.read_commits,
             telemetry,
             self.authorizer,
             WriteArrivalWaiter(self.state, self.changes),

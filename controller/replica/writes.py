@@ -7,7 +7,7 @@ it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -24,8 +24,9 @@ from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
 from controller.replica.read_your_writes import WriteArrivalWaiter
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import DomainOutOfScope, InvalidField, InvalidWrite, RequestIdReused
-from federation.events.codec import Write
+from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Aspect, B, Key, StreamId
 from federation.events.merge import compute_conflict_id
 from federation.events.names import format_event_name
@@ -34,6 +35,7 @@ from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.event_pb2 import Commit
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 
@@ -168,11 +170,13 @@ class Writer:
         durability: DurabilityTracker,
         forwarder: Forwarder,
         own_domain: str,
+        read_commits: Callable[[int, int], Awaitable[list[Commit]]],
         telemetry: Telemetry = NOOP_TELEMETRY,
         authorizer: Authorizer | None = None,
         arrivals: WriteArrivalWaiter | None = None,
     ) -> None:
         self._arrivals = arrivals
+        self._read_commits = read_commits
         self._authorizer = authorizer
         self._telemetry = telemetry
         self._state = state
@@ -216,7 +220,38 @@ class Writer:
         if decision.repeated:
             decision, offset = self._original_outcome(call)
         await self._wait_durable(call, decision.positions)
-        return LocalWriteResult(self._build_receipt(call, journal, decision, offset, levels))
+        receipt = self._build_receipt(call, journal, decision, offset, levels)
+        if decision.repeated:
+            await self.complete_repeated_receipts(call.caller.principal, {call.request_id: receipt})
+        return LocalWriteResult(receipt)
+
+    async def complete_repeated_receipts(
+        self, principal: str, receipts: Mapping[str, receipt_pb2.WriteReceipt]
+    ) -> None:
+        """Sets `unconfirmed` and `closed_conflicts` in the receipts of retried requests, which are keyed by request ID.
+
+        Retries are rare, so these values are read from the log instead of being cached. Raises `LogError`.
+        """
+        outcomes = (self._state.requests.get((principal, request_id)) for request_id in receipts)
+        for offset in sorted({outcome.offset for outcome in outcomes if outcome}):
+            commits = await self._read_commits(offset, 1)
+            async for domain, write in iter_in_slices(self._iter_writes(commits[:1])):
+                if write.principal == principal and (receipt := receipts.get(write.request_id)) is not None:
+                    receipt.unconfirmed |= write.unconfirmed
+                    if write.resolves:
+                        receipt.closed_conflicts.append(_build_closed_conflict(domain, write))
+
+    def _iter_writes(self, commits: Iterable[Commit]) -> Iterator[tuple[str, Write]]:
+        """Yields the domain and content of every event that has not been pruned."""
+        for batch in (batch for commit in commits for batch in commit.batches):
+            stream = stream_from_message(batch.stream)
+            for sequence, raw in enumerate(batch.events, batch.first_sequence):
+                try:
+                    write = self._state.decoder.decode(stream, sequence, raw)
+                except InvalidWrite:  # The log can contain invalid events from peers.
+                    continue
+                if write is not None:
+                    yield stream.domain, write
 
     def _decide_traced(self, traceparent: str, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
         """Runs `_decide` within the write's trace, because the journal task has no trace context."""

@@ -301,3 +301,26 @@ def test_the_console_keeps_both_and_warns_before_closing_a_conflict(fleet: Fleet
     )
     assert f"would close conflict {conflict}" in console_page(fleet, form, edit).text
     assert f"closed conflict {conflict}" in console_page(fleet, form, edit, edit).text
+
+
+def test_retry_reports_the_conflict_that_the_first_attempt_closed(fleet: Fleet, zone: Controller) -> None:
+    api, item = fleet.root.api, {"node": {"name": "nodes/n1", "spec": {"region": "x"}}}
+    conflict = diverge(fleet, zone, "label node n1", "owner=noc", "shelf=3")
+    for _ in range(2):
+        receipt = api.UpdateNode(node_pb2.UpdateNodeRequest(node=item["node"], request_id="single")).receipt
+        assert [closed.name for closed in receipt.closed_conflicts] == [f"conflicts/{conflict}"]
+
+    fleet.advance(seconds=5)
+    conflict = diverge(fleet, zone, "label node n1", "owner=lab", "shelf=4")
+    for _ in range(2):
+        [result] = api.BatchUpdateNodes(node_pb2.BatchUpdateNodesRequest(items=[item], request_id="batch")).results
+        assert [closed.name for closed in result.receipt.closed_conflicts] == [f"conflicts/{conflict}"]
+
+
+def test_retry_of_an_autonomous_write_is_reported_as_unconfirmed(fleet: Fleet, zone: Controller) -> None:
+    fleet.root.ctl(f"federation transfer-authority zone --reason drill --wait --to {fleet.root.id}")
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    fleet.advance(seconds=20)
+    request = node_pb2.UpdateNodeRequest(node={"name": "nodes/n1", "spec": {"region": "x"}}, request_id="once")
+    assert [zone.api.UpdateNode(request).receipt.unconfirmed for _ in range(2)] == [True, True]

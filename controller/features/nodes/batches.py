@@ -193,6 +193,7 @@ class NodeBatches(ServicePart):
                 if isinstance(error, FederationError):
                     rejections.append((error, change.request))
             return
+        repeated_receipts: dict[str, receipt_pb2.WriteReceipt] = {}
         for (change, result), item_result in zip(items, reply.results, strict=True):
             result.CopyFrom(item_result)
             if change.subject in errors:
@@ -200,8 +201,10 @@ class NodeBatches(ServicePart):
                 rejections.append((errors[change.subject], change.request))
             elif change.subject in retried_ids:
                 result.receipt.CopyFrom(self._get_earlier_receipt(caller, retried_ids[change.subject]))
+                repeated_receipts[retried_ids[change.subject]] = result.receipt
             elif result.receipt.event and change.subject in first_events:
                 result.receipt.event = first_events[change.subject]
+        await self._replica.writer.complete_repeated_receipts(caller.principal, repeated_receipts)
 
     def _get_earlier_receipt(self, caller: Caller, request_id: str) -> receipt_pb2.WriteReceipt:
         """Returns the receipt for an item that was already written by an earlier batch with the same request ID."""

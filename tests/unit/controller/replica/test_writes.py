@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -81,7 +82,9 @@ class Bench:
         self.region.declare("edge-a1", "region-a", zone)
         self.state = self.region.replayed()
         self.journal: Journal | None = None
-        self.writer = Writer(self.state, self._journal, self.durability, self.link, "region-a")
+        self.writer = Writer(
+            self.state, self._journal, self.durability, self.link, "region-a", AsyncMock(return_value=[])
+        )
 
     def _journal(self) -> Journal:
         if self.journal is None:
