@@ -7,7 +7,7 @@ for how to add a resource kind.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -157,14 +157,19 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
         """Yields all resources, then every change."""
-        view, replica = _ResourceView(self, self._replica, request, caller), self._replica
         response_type = type(create_response(request))
-        inputs = SharedInputs({"domains", *self.input_collections}, view.find_dependents)
-        watch = Watch(replica, view, request, shared_inputs=inputs)
-        async for event in watch.events(request.resume_token):
+        async for event in self.create_watch(request, caller).events(request.resume_token):
             yield to_watch_response(event, response_type)
 
     # Helpers for custom methods in subclasses.
+
+    def create_watch(
+        self, request: Any, caller: Caller, poll: Callable[[], Awaitable[Iterable[str]]] | None = None
+    ) -> Watch[M]:
+        """Returns a watch on the resources that a request selects. See `Watch` for `poll`."""
+        view = _ResourceView(self, self._replica, request, caller)
+        inputs = SharedInputs({"domains", *self.input_collections}, view.find_dependents)
+        return Watch(self._replica, view, request, poll, shared_inputs=inputs)
 
     def read(self, state_view: StateView, domain: str, subject: str) -> M | None:
         """Returns a resource including its computed fields, or None if it does not exist."""

@@ -199,3 +199,46 @@ def test_mirrors_omit_a_node_whose_domain_was_deleted_concurrently(fleet: Fleet)
         yield "deletion"
 
     check_mirrors(fleet, delete_site(), [(root.api, "global", True)])
+
+
+def assert_mirrored(fleet: Fleet, mirror: Mirror, *names: str) -> None:
+    """Asserts that a mirror soon contains exactly the named resources."""
+    fleet.advance(seconds=5)
+    mirror.catch_up(wall_clock_ms())
+    assert set(mirror.resources) == set(names)
+
+
+def test_policy_mirror_follows_inheritance_through_node_tags(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("create domain site --parent global --kind cluster")
+    root.ctl("create policy global/lab --node-tag lab --config app:port=1 --yes")
+    api = Stub(root.channel(fleet.add_user("zoe", "viewer", "site")))
+    connected, resuming = (Mirror(api, "Policies", domain="global") for _ in range(2))
+    assert_mirrored(fleet, connected)
+    assert_mirrored(fleet, resuming)
+    resuming.disconnect()
+
+    root.ctl("create node n1 --domain site --tag lab")
+    resuming.catch_up(wall_clock_ms())
+    for mirror in (connected, resuming):
+        assert_mirrored(fleet, mirror, "domains/global/policies/lab")
+
+    root.ctl("delete node n1")
+    for mirror in (connected, resuming):
+        assert_mirrored(fleet, mirror)
+        mirror.disconnect()
+
+
+def test_node_mirror_follows_a_trust_score_that_changes_without_a_node_write(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("set attestation-policy global --pin agent.program")
+    root.ctl("create node n1")
+    fleet.add_node("n1", root)
+    fleet.advance(seconds=10)
+    mirror = Mirror(root.api, "Nodes", filter="trust < 1")
+    assert_mirrored(fleet, mirror)
+
+    root.ctl("set domain global --requires-hardware-keys")
+
+    assert_mirrored(fleet, mirror, "nodes/n1")
+    mirror.disconnect()

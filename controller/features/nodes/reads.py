@@ -48,7 +48,7 @@ from controller.fleet.twin.node import HISTORY_ASPECTS, LocatedNode, NodeCache, 
 from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER
-from controller.readmodel.columns import Rows
+from controller.readmodel.columns import Column, Rows
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
@@ -85,17 +85,11 @@ from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
 #: A function that fills an empty Node message from the node's records, like `fill_node`.
 NodeFiller = Callable[[node_pb2.Node, Any, LocatedNode, Freshness], None]
 
+#: The collections that can change trust scores without a write to the nodes.
+_TRUST_COLLECTIONS = ("artifacts", "releases", "revocations", ENTRIES, MANUFACTURERS)
+
 #: The collections from which a node's drift, target versions, authority and key storage are computed.
-_INPUT_COLLECTIONS = (
-    *HISTORY_COLLECTIONS,
-    EXCEPTIONS,
-    "domains",
-    "artifacts",
-    "releases",
-    "revocations",
-    ENTRIES,
-    MANUFACTURERS,
-)
+_INPUT_COLLECTIONS = (*HISTORY_COLLECTIONS, EXCEPTIONS, "domains", *_TRUST_COLLECTIONS)
 
 
 class NodeReads(ServicePart):
@@ -461,6 +455,9 @@ class _NodeView:
         self._is_resumed = resumes
         #: The rest of the current batch. None stands for a node that does not match the filter.
         self._prepared: dict[str, node_pb2.Node | None] = {}
+        #: The trust concerns with which this watch last evaluated each row of the read model.
+        self._concerns: Column = np.zeros(0, np.int64)
+        self._store_concerns(*self._compute_concerns())
 
     def items(self) -> Iterable[str]:
         """Returns the nodes that may match, unsorted and possibly repeated. For a resumed watch, these are all current
@@ -496,6 +493,31 @@ class _NodeView:
         )
         for domain in self._list_watched_domains(roots):
             yield ItemGroup(domain, self._iter_nodes)
+        if any(
+            aspect in (DOMAIN_SPEC, SUPPLY_POLICY) or subject.partition("/")[0] in _TRUST_COLLECTIONS
+            for _, subject, aspect in applied.non_node_keys()
+        ):
+            yield ItemGroup("trust", self._iter_trust_changes)
+
+    def _iter_trust_changes(self, _group: str) -> Iterator[str]:
+        """Returns the nodes whose trust concerns have changed. No commit lists them, as scores are not stored."""
+        return iter(self._replica.nodes.columns.subjects(self._store_concerns(*self._compute_concerns())))
+
+    def _compute_concerns(self) -> tuple[Column, Column]:
+        """Returns the rows of the watched domains and their current trust concerns."""
+        domains = self._query.domains()
+        snapshot = take_node_snapshot(self._replica, get_current_freshness(self._replica), domains)
+        rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)))
+        return rows, snapshot.trust_concerns(rows)
+
+    def _store_concerns(self, rows: Column, concerns: Column) -> Column:
+        """Stores the trust concerns of `rows`, and returns the rows for which they have changed."""
+        row_count = len(self._replica.nodes.columns.ids)
+        if row_count > len(self._concerns):
+            self._concerns = np.pad(self._concerns, (0, row_count))  # At least doubles, so that growth is amortized.
+        changed_rows: Column = rows[self._concerns[rows] != concerns]
+        self._concerns[rows] = concerns
+        return changed_rows
 
     async def poll(self) -> Iterator[str]:
         """Returns the nodes of the domains whose reachability or acknowledgement of value limits has changed."""
@@ -565,13 +587,14 @@ class _NodeView:
         domains = list({location.placement.domain for location in locations.values()})
         self._reachability.observe(domains, freshness)
         snapshot = take_node_snapshot(self._replica, freshness, domains)
+        self._store_concerns(rows, snapshot.trust_concerns(rows))
         matches = self._query.matches(snapshot, rows)
         if not matches.any():
             return
         for item, (summary, _), concerns in zip(
             compress(rows_by_item, matches),
             nodes.columns.summaries(rows[matches]),
-            snapshot.trust_concerns(rows[matches]).tolist(),
+            self._concerns[rows[matches]].tolist(),
             strict=True,
         ):
             if summary is not None:

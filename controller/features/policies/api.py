@@ -62,6 +62,9 @@ from controller.rpc.inheritance import is_inherited, remove_filters
 from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import DomainScope
+from controller.rpc.watches import to_watch_response
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.events.identifiers import Key
 from souverix.v1 import advice_pb2, policy_pb2
@@ -129,11 +132,38 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
         """Yields the policies that the caller may read or inherits, then every change."""
         await self._prepare_inheritance(caller, request.domain)
-        async with aclosing(super().watch(request, caller)) as replies:
-            async for reply in replies:
-                # A change to a hidden policy appears as a deletion, which would reveal the policy's name.
-                if not reply.deleted or self._may_know_name(caller, reply.deleted):
-                    yield reply
+        scope = DomainScope(self._replica, request, include_deleted=bool(request.resume_token))
+        sent_names: set[str] = set()
+        polled_offset = 0
+
+        async def find_inheritance_changes() -> list[str]:
+            nonlocal polled_offset
+            if polled_offset == self._state.next_offset:
+                return []
+            lag = await self._replica.nodes.catch_up()
+            polled_offset = 0 if lag.pending else lag.next_offset
+            names = iter_in_slices(self.candidates(request, scope))
+            return [name async for name in names if self._is_inheritance_outdated(caller, name, sent_names)]
+
+        depends_on_tags = request.domain and not self._is_viewer(caller, request.domain)
+        watch = self.create_watch(request, caller, find_inheritance_changes if depends_on_tags else None)
+        async with aclosing(watch.events(request.resume_token)) as events:
+            async for event in events:
+                if event.resource is not None:
+                    sent_names.add(event.item)
+                elif event.item in sent_names:
+                    sent_names.remove(event.item)
+                elif event.item and not self._may_know_name(caller, event.item):
+                    continue  # A change to a hidden policy appears as a deletion, which would reveal its name.
+                yield to_watch_response(event, policy_pb2.WatchPoliciesResponse)
+
+    def _is_inheritance_outdated(self, caller: Caller, name: str, sent_names: Collection[str]) -> bool:
+        """Returns whether node tags reveal a policy that a watch has not sent, or hide a policy that it has sent."""
+        _, domain, subject = name.split("/", 2)
+        policy = self.kind.read(self._state, domain, subject)
+        if policy is None or not policy.spec.tags or self._is_viewer(caller, domain):
+            return False
+        return self._inherits(caller, domain, policy.spec) != (name in sent_names)
 
     async def list_policy_revisions(self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
