@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from souverix.component_versions import explain_irreversible
@@ -18,13 +17,10 @@ change.
 HOUR_US = 3_600_000_000
 
 
-def is_update_needed(
-    target: Target, record: ComponentRecord, gate_inputs: str, now_us: int, is_group_fixed: Callable[[Update], bool]
-) -> bool:
+def is_update_needed(target: Target, record: ComponentRecord, gate_inputs: str, now_us: int) -> bool:
     """Returns whether the component differs from `target` and an update may start now.
 
     `gate_inputs` is a digest of the current release verification inputs. A rejected release is retried when it changes.
-    An update that failed only with its group is retried when `is_group_fixed` returns True for it.
     """
     measurement, soaking_update = record.measured, record.soaking
     if target.is_empty or measurement is None:
@@ -45,8 +41,6 @@ def is_update_needed(
         )
     if last_update.state is UpdateState.UNDONE or last_update.is_superseded:
         return not is_reverted_repeatedly(target, record, now_us)
-    if last_update.fails_with and not (target.attempt or target.command):
-        return is_group_fixed(last_update)
     return last_update.has_passed_verification or last_update.rejection_digest not in ("", gate_inputs)
 
 

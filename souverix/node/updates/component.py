@@ -274,7 +274,7 @@ class Component:
         record = replace(self.record, measured=measurement, compared_with=target.key)
         if target.attempt and measurement is not None:
             record = replace(record, compared_attempt=target.attempt)
-        if not is_update_needed(target, record, self._gate.input_digest(target), self._wall_us(), self._is_group_fixed):
+        if not is_update_needed(target, record, self._gate.input_digest(target), self._wall_us()):
             if self._is_earlier_attempt_undecided(target):
                 self._write(replace(self.record, measured=measurement))
                 return CHECK_INTERVAL_S
@@ -283,9 +283,6 @@ class Component:
         # Use a single write, so that the agent never sees the comparison without the resulting update.
         self._enter_state(new_update(target, record, self._wall_us()), record)
         return 0.0
-
-    def _is_group_fixed(self, update: Update) -> bool:
-        return UpdateGroup(self.name, update, self._members).is_fixed
 
     def _is_earlier_attempt_undecided(self, target: Target) -> bool:
         """Returns whether the component soaks for an earlier rollout attempt whose group has not come up.

@@ -102,16 +102,6 @@ class UpdateGroup:
             for update in self._member_updates.values()
         )
 
-    @property
-    def is_fixed(self) -> bool:
-        """Whether the member that failed this update, and all earlier members, have since reached a declared spec."""
-        latest_updates = self._find_latest_updates(lambda other: not other.target.is_restart)
-        return self._update.fails_with in latest_updates and all(
-            update.state is UpdateState.SUCCEEDED and not update.target.command
-            for name, update in latest_updates.items()
-            if name == self._update.fails_with or (name in self._earlier_members and name in self._member_updates)
-        )
-
     def find_member_failure(self) -> Update | None:
         """If another member has failed, returns this update annotated with that failure. Otherwise returns None."""
         # A member that needed no update in this attempt can still fail the soak of an earlier one.

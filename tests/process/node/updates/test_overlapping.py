@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.updates.component import SHORT_TEMPFAIL_S
-from souverix.node.updates.records import RESTART_PREFIX, Target
+from souverix.node.updates.records import Target
 from souverix.node.updates.states import UpdateState
 from tests.unit.node.updates.soaking_node import GROUP, Node
 
@@ -113,20 +113,3 @@ def test_release_that_failed_its_soak_is_not_retried_for_a_later_target(tmp_path
     node.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)
     node.run_for(2)
     assert node.restarts == ["app 2", "app 2", "app 1"]
-
-
-def test_member_that_rolled_back_with_another_follows_once_that_one_is_fixed(group: Node) -> None:
-    group.kill("app")
-    group.reach(UpdateState.ROLLED_BACK, name="modem")
-    group.reach(UpdateState.ROLLED_BACK)
-    group.want(group.release("2", name="modem").without_rollout(), "modem")
-    group.want(Target(command=f"{RESTART_PREFIX}1"))
-    group.reach(UpdateState.SUCCEEDED, UpdateState.ROLLED_BACK)
-    group.start()
-    group.run_for(2)
-    assert group.states("modem") == [UpdateState.ROLLED_BACK], "a restart fixes nothing"
-
-    group.want(group.release("3").without_rollout())
-
-    group.reach(UpdateState.SUCCEEDED, UpdateState.ROLLED_BACK, name="modem", within_s=90)
-    assert versions(group) == {"2", "3"}
