@@ -44,6 +44,9 @@ _OWN_KERNELS: Final = {
 _BACKPORT_SUFFIX: Final = re.compile(r"~bpo(\d{1,2})\+\d+$")
 _UPDATE_SUFFIX: Final = re.compile(r"[+~]deb(\d{1,2})u\d+$")
 
+#: Matches the release in a revision such as 0ubuntu0.20.04.1 or 1ubuntu1~23.10.
+_UBUNTU_RELEASE: Final = re.compile(r"[.~](\d\d\.(?:04|10))(?:\.\d+)*(?:\+esm\d+)?$")
+
 #: Debian ships the next release's kernel under a source name such as linux-6.12.
 _BACKPORTED_KERNEL: Final = re.compile(r"linux-\d+\.\d+")
 
@@ -52,6 +55,7 @@ class UncoveredReason(enum.StrEnum):
     """Why a distribution's feed does not cover a build. The values are shown to users."""
 
     THIRD_PARTY = "third-party builds"
+    EARLIER_RELEASE = "builds for an earlier release"
     UNPACKAGED_KERNEL = "running kernels that no installed package provides"
     UNLISTED_KERNEL = "kernels that it does not list for this release"
 
@@ -111,6 +115,10 @@ def find_uncovered_build(component: SbomComponent) -> UncoveredBuild | None:
         key = key._replace(name=_KERNEL_SOURCE)
         if not version:
             return UncoveredBuild(key, UncoveredReason.UNPACKAGED_KERNEL, component.version)
+    elif is_own and separator and key.ecosystem == "Ubuntu":
+        built_for = _UBUNTU_RELEASE.search(suffix)
+        if built_for and built_for[1] < build.release:
+            return UncoveredBuild(key, UncoveredReason.EARLIER_RELEASE, component.source)
     return None if is_own else UncoveredBuild(key, UncoveredReason.THIRD_PARTY, component.source)
 
 

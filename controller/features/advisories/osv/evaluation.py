@@ -47,6 +47,7 @@ class UnknownReason(enum.StrEnum):
     OTHER_STREAM = "the advisory may apply to a different module stream or product"
     OTHER_MODULE = "the advisory covers only a different module stream"
     NO_FIPS_ENTRY = "the advisory does not cover FIPS builds"
+    EARLIER_RELEASE = "this version is affected in an earlier release, and may be left over from an upgrade"
 
 
 class MatchVerdict(NamedTuple):
@@ -86,6 +87,8 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
         ):
             build = build._replace(release=component.distro_release)
     verdict = _evaluate_build(advisory, build)
+    if verdict == NOT_AFFECTED and build.key.ecosystem == "Ubuntu":
+        return _evaluate_as_leftover(advisory, build)
     if verdict.fixed_version and component.pending_version:
         pending = component._replace(
             version=component.pending_version, source_version=component.pending_version, pending_version=""
@@ -131,6 +134,23 @@ def _evaluate_build(advisory: Advisory, build: Build) -> MatchVerdict:
         return verdicts[0]  # With a single range, the fixed version cannot be affected.
     worst_verdict = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
     return worst_verdict._replace(fixed_version=_lowest_fix(entries, scheme, build, verdicts))
+
+
+def _evaluate_as_leftover(advisory: Advisory, build: Build) -> MatchVerdict:
+    """Returns an unknown verdict if an Ubuntu build may be an affected package from before a release upgrade.
+
+    Most Ubuntu versions do not name their release. The evidence is an earlier release's entry that lists the version,
+    or whose fix is newer. A range without a fix is no evidence, because it contains the versions of all later releases.
+    """
+    entries = advisory.entries.get(build.key, ())
+    has_own_entry = any(entry.stream.release == build.release and not entry.stream.is_separate for entry in entries)
+    for entry in entries:
+        if not "" < entry.stream.release < build.release:
+            continue
+        interval = None if has_own_entry or entry.stream.is_separate else _find_interval(entry, "deb", build.version)
+        if build.version in entry.versions or (isinstance(interval, Interval) and interval.fixed):
+            return MatchVerdict(MatchStatus.UNKNOWN, "", entry.severity, UnknownReason.EARLIER_RELEASE)
+    return NOT_AFFECTED
 
 
 def _evaluate_entries(entries: Sequence[AffectedEntry], scheme: str, build: Build) -> list[MatchVerdict]:

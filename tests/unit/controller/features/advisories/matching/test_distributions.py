@@ -264,7 +264,8 @@ async def test_ubuntu_kernel_is_unknown_until_the_feed_lists_it_for_its_release(
 ) -> None:
     # The records are invented.
     ranges = "introduced=0 fixed=5.15.0-900.910"
-    entries = (affected("Ubuntu:22.04:LTS", "linux", ranges), affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", ranges))
+    earlier_release = affected("Ubuntu:20.04:LTS", "linux-hwe-5.15", "introduced=0 fixed=5.15.0-1.1")
+    entries = (affected("Ubuntu:22.04:LTS", "linux", ranges), earlier_release)
     await learn(root, advisory := record("CVE-2099-0001", *entries))
     kernel = package("linux-image-5.15.0-100-generic", version, source)
     await report(root, "edge", host("5.15.0-100-generic", kernel, system="ubuntu 22.04"))
@@ -356,3 +357,25 @@ async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(root
         reply = await root.stub.FindVulnerableNodes(FindVulnerableNodesRequest(vulnerability=id_))
         assert gaps_in(reply) == gaps
         assert reply.coverage.unknown_nodes == reply.counts.unknown_no_feed == len(gaps)
+
+
+@pytest.mark.parametrize(
+    ("version", "events", "expected"),
+    [
+        pytest.param("1.1-1ubuntu2", "introduced=0", "UNKNOWN_VERSION", id="listed"),
+        pytest.param("1.1-1ubuntu1", "introduced=0 fixed=1.1-1ubuntu3", "UNKNOWN_VERSION", id="older-than-the-fix"),
+        pytest.param("2.0-0ubuntu0.21.10.1", "introduced=0", UNCOVERED, id="release-without-advisories"),
+        pytest.param("3.0-0ubuntu0.22.04.1", "introduced=0", UNAFFECTED, id="current"),
+    ],
+)
+async def test_leftover_from_an_ubuntu_upgrade_is_not_reported_as_unaffected(
+    root: Controller, version: str, events: str, expected: str
+) -> None:
+    # The records are invented.
+    await learn(
+        root,
+        record("CVE-2099-0001", affected("Ubuntu:20.04:LTS", "cedar", events, versions=["1.1-1ubuntu2"])),
+        record("CVE-2099-0002", affected("Ubuntu:22.04:LTS", "birch", "introduced=0")),
+    )
+    await report(root, "edge", host("", package("libcedar", version, "cedar"), system="ubuntu 22.04"))
+    assert await get_exposure(root, "CVE-2099-0001") == expected
