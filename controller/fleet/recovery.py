@@ -17,8 +17,8 @@ Catching up with the parent uses ordinary replicated records, so it works both o
    has become unreachable.
 3. The restored controller completes the record when it has applied its streams up to that target.
 
-The generation of a domain's secret key is the number of exclusions (retirements and revocations) in its subtree. If a
-peer returns a key with a higher generation than the log accounts for, an excluded controller still appears trusted.
+A domain's secret key lists the exclusions (retirements and revocations) in its subtree, and its generation counts them.
+If a peer returns a key with an exclusion that the log lacks, an excluded controller still appears trusted.
 Recovery mode then continues or resumes until the missing exclusions are recovered, or an administrator confirms the
 membership anyway. The root has no parent, so it always needs a confirmation.
 

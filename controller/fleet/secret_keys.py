@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping
 
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.log_rollback import get_latest_record
@@ -13,6 +14,9 @@ from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.v1.secret_pb2 import SecretKey
+
+#: Limits the size of a published key. Further exclusions are only counted.
+MAX_EXCLUSION_DIGESTS = 1024
 
 
 def published_key(domain: str) -> Key[SecretKey]:
@@ -40,13 +44,25 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
     }
 
 
+def compute_exclusion_digests(exclusions: Mapping[str, int]) -> set[int]:
+    """Returns a 64-bit digest for each retirement or revocation in a result of `count_exclusions`."""
+    return {
+        int.from_bytes(hashlib.sha256(f"{controller}/{number}".encode()).digest()[:8])
+        for controller, count in exclusions.items()
+        for number in range(count)
+    }
+
+
 def lost_exclusion_count(state: FederationState, domain: str) -> int:
     """Returns the number of controller retirements and revocations that are missing from the log.
 
-    Each retirement or revocation increments the generation of the domain's secret key, which reveals missing events.
+    The domain's secret key lists the exclusions that preceded it. Its generation alone would not do, because excluding
+    another controller after the restore would make up for a lost exclusion.
     """
-    generations = (write.body().generation for write in state.siblings(published_key(domain)))
-    return max(0, max(generations, default=0) - sum(count_exclusions(state, domain).values()))
+    keys = [write.body() for write in state.siblings(published_key(domain))]
+    known_digests = compute_exclusion_digests(count_exclusions(state, domain))
+    lost_digests = {digest for key in keys for digest in key.exclusion_digests} - known_digests
+    return max([len(lost_digests), *(key.generation - len(known_digests) for key in keys)])
 
 
 def key_epoch(state: FederationState, domain: str) -> int:

@@ -159,7 +159,32 @@ def read_domain_trust(state_view: StateView, domain: str) -> DomainTrust | None:
     if len(siblings := state_view.siblings(key)) > 1:
         replacements = (write for write in siblings if _is_later_replacement(write, winner))
         winner = max(replacements, key=_get_replacement_order, default=winner)
+        own_records = (write.raw for write in siblings if write.origin.controller == winner.origin.controller)
+        return _merge_compromises(winner.raw, tuple(sorted(own_records)))
     return _decode_trust(winner.raw)
+
+
+@functools.lru_cache(maxsize=CACHE_SIZE)
+def _merge_compromises(winner: bytes, concurrent_records: tuple[bytes, ...]) -> DomainTrust:
+    """Returns the winning CA record, with the compromises of its CAs that only concurrent records know of.
+
+    A restored parent may start a planned rotation before it recovers the record that withdrew a stolen CA. That
+    rotation then continues as one after a compromise.
+    """
+    trust = _decode_trust(winner)
+    for key_hash, ca in (item for raw in concurrent_records for item in _decode_trust(raw).withdrawn.items()):
+        if ca.compromised_ms is None or not trust.is_uncompromised_key(key_hash):
+            continue
+        record, certificate = deepcopy(trust.fact), to_der(trust.withdrawn.get(key_hash, ca).certificate)
+        if key_hash not in trust.withdrawn:
+            record.withdrawn.add(certificate=certificate)
+            if trust.is_rotating and not trust.rotation.replaces_root:
+                record.rotation.compromise_time.FromMilliseconds(ca.compromised_ms)
+        for withdrawal in record.withdrawn:
+            if withdrawal.certificate == certificate:
+                withdrawal.compromise_time.FromMilliseconds(ca.compromised_ms)
+        trust = DomainTrust.parse(record)
+    return trust
 
 
 def _is_later_replacement(

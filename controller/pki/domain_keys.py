@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controller.config.sections import ControllerSection
 from controller.fleet.secret_keys import (
+    MAX_EXCLUSION_DIGESTS,
+    compute_exclusion_digests,
     compute_revocation_digest,
     count_exclusions,
     get_key_names,
@@ -85,6 +87,7 @@ class DomainKeys:
             key={"public_key": key.public_bytes_raw()},
             controller_key=_derive_key(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
             generation=sum(excluded.values()),
+            exclusion_digests=sorted(compute_exclusion_digests(excluded))[:MAX_EXCLUSION_DIGESTS],
         )
 
     def find_private_key(self, name: str) -> X25519PrivateKey | None:

@@ -150,6 +150,24 @@ def test_compromised_key_is_not_reused_after_a_restore_loses_the_exclusion(fleet
     assert domain_key(root) != stolen_key
 
 
+def test_a_new_exclusion_does_not_mask_a_lost_one(fleet: Fleet) -> None:
+    root, sibling = fleet.root, fleet.add_controller("sibling")
+    region = fleet.add_controller("region", level="regional")
+    fleet.add_controller("stolen", region).stop()
+    set_password(root, "original", verb="create")
+    backup = root.back_up()
+    region.ctl("federation retire stolen --force --yes --reason stolen")
+    fleet.advance(seconds=3)
+    region.stop()
+    root.restore(backup)
+    sibling.restart()
+    fleet.advance(seconds=3)
+
+    root.ctl("federation revoke-controller sibling-control --reason unrelated")
+
+    assert "the event log is missing 1 exclusion" in root.confirm_membership("--dry-run").err
+
+
 def test_late_evidence_of_a_lost_exclusion_resumes_recovery_mode(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:

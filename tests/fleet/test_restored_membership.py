@@ -194,6 +194,23 @@ def test_a_stolen_ca_stays_withdrawn(fleet: Fleet) -> None:
     assert "issued by a compromised CA" in root.ctl("auth whoami", user="thief", code=5).err
 
 
+def test_a_new_rotation_does_not_mask_the_lost_withdrawal_of_a_stolen_ca(fleet: Fleet) -> None:
+    root, zone, honest = fleet.root, fleet.add_controller("zone"), fleet.add_controller("honest")
+    enroll_user(fleet, zone, "thief")
+    backup = root.back_up()
+    zone.stop()
+    root.ctl(f"pki rotation start zone --compromised-since {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")
+    fleet.advance(seconds=3)
+    honest.stop()
+    root.restore(backup)
+    root.ctl("pki rotation start zone")
+
+    honest.start()
+    fleet.advance(seconds=5)
+
+    assert "issued by a compromised CA" in root.ctl("auth whoami", user="thief", code=5).err
+
+
 def test_decisions_about_a_zone_reveal_nothing_to_its_sibling(fleet: Fleet) -> None:
     root, sibling = fleet.root, fleet.add_air_gapped_controller("sibling")
     zone = fleet.add_controller("hidden-zone")
