@@ -77,13 +77,14 @@ def scan_secrets(replica: Replica) -> Iterator[Loss | None]:
 
 
 def _find_missing_content(replica: Replica) -> Iterator[Loss]:
-    state = replica.state
-    for domain in state.authority.list_subtree(replica.config.controller.domain):
+    state, own_domain = replica.state, replica.config.controller.domain
+    ancestors = (state.authority.get_path(own_domain) or ())[:-1]
+    for domain in (*ancestors, *state.authority.list_subtree(own_domain)):
         for subject in sorted(state.iter_subjects(domain, "artifacts")):
-            if missing := missing_content(state, domain, subject):
+            if missing := missing_content(state, domain, subject, own_domain):
                 yield Loss(
                     kind=backup_pb2.LOSS_KIND_ARTIFACT_CONTENT,
-                    domain=domain,
+                    domain=own_domain if domain in ancestors else domain,
                     resource=get_resource_name(domain, subject),
                     message=describe_missing(domain, subject, missing),
                     fix=upload_command(domain, subject),

@@ -175,6 +175,34 @@ def test_upload_after_the_backup_is_reported_as_lost_unless_deleted(
     assert not root.attention("ARTIFACT_CONTENT_MISSING")
 
 
+@pytest.mark.parametrize("fix", ["upload at the zone", "upload at the root", "delete"])
+def test_lost_upload_of_an_inherited_artifact_is_reported(
+    fleet: Fleet, zone: Controller, payload: Path, fix: str
+) -> None:
+    root = fleet.root
+    fleet.add_node("edge-1", zone)
+    root.ctl(CREATE_ARTIFACT, 2, "global/app", "--payload", payload, "--no-upload")
+    backup = zone.back_up()
+    zone.ctl("create payload", payload)
+    restore(fleet, zone, backup)
+    zone.ctl("create policy zone/app --version app=2 --max-unavailable 1")
+    fleet.advance(seconds=5)
+
+    [item] = root.attention("ARTIFACT_CONTENT_MISSING")
+    assert "zone-control has lost content of artifact global/app" in item.cause
+    assert item.next_step in zone.ctl("get rollout zone/app -o json").out
+    assert missing_digests(zone)
+    assert not missing_digests(root)
+
+    if fix == "delete":
+        root.ctl("delete artifact --force global/app")
+    else:
+        (zone if fix == "upload at the zone" else root).ctl("create content global/app", payload)
+    fleet.advance(seconds=5)
+    assert not root.attention("ARTIFACT_CONTENT_MISSING")
+    assert item.next_step not in zone.ctl("get rollout zone/app -o json").out
+
+
 def test_referencing_a_digest_does_not_reveal_another_domains_upload(
     fleet: Fleet, zone: Controller, payload: Path
 ) -> None:

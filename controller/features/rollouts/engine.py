@@ -452,7 +452,7 @@ def affects_assignments(key: Key) -> bool:
 
 
 def _is_release_key(key: Key) -> bool:
-    return key.subject.startswith(("artifacts/", "releases/")) or key.aspect == aspects.SUPPLY_POLICY
+    return key.subject.startswith(("artifacts/", "releases/", "uploads/")) or key.aspect == aspects.SUPPLY_POLICY
 
 
 def _describe_failure(state: FederationState, run: DomainRun, node: str) -> str:

@@ -425,7 +425,11 @@ def _find_blocker(state: FederationState, rollout: Rollout) -> str:
 
     if rollout.history and (target := rollout.history.target) and defers_nodes(run.domain):
         descendants = list_connected_subtree(state.authority, run.domain)[1:]
-        with_artifacts = (descendant for descendant in descendants if any(state.iter_subjects(descendant, "artifacts")))
+        with_artifacts = (
+            descendant
+            for descendant in descendants
+            if any(state.iter_subjects(descendant, "artifacts")) or any(state.iter_subjects(descendant, "uploads"))
+        )
         for domain in (run.domain, *filter(defers_nodes, with_artifacts)):
             if reason := explain_missing_release(state, target, domain):
                 return reason

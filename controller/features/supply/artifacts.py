@@ -73,7 +73,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         domain, spec = resource.domain, resource.spec
         claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
         resource.held_back = self._get_release_index(state_view).claim_conflict_reason(claim)
-        resource.missing_content.extend(missing_content(state_view, domain, subject))
+        resource.missing_content.extend(missing_content(state_view, domain, subject, self._own_domain))
         verdict = recorded_verdict(state_view, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)

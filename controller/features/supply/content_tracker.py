@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 
+from controller.fleet.revisions.sites import has_manual_link
 from controller.fleet.state_view import exists
 from controller.fleet.supply.content_access import get_referenced_blobs, get_referenced_digests
+from controller.fleet.supply.missing_content import UPLOADS, content_key, list_record_domains, parse_upload_subject
 from controller.replica.blobs import BlobStore, chunk_digests
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -26,7 +29,7 @@ RECHECK_INTERVAL_S = 30.0
 
 
 class ContentTracker(Reconciler[tuple[str, str]]):
-    """Tracks the artifacts of this controller's subtree. A key is an artifact's domain and subject."""
+    """Tracks the artifacts of this controller's subtree and ancestors. A key is an artifact's domain and subject."""
 
     def __init__(
         self, replica: Replica, payloads: ReplicatedPayloads, payload_authorizer: PayloadAuthorizer, blobs: BlobStore
@@ -44,6 +47,8 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         for domain, subject, _ in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):
                 self.queue.add((domain, subject))
+            elif domain == self._domain and subject.startswith(f"{UPLOADS}/"):
+                self.queue.add(parse_upload_subject(subject))
 
     def recheck(self, digest: str) -> None:
         """Enqueues the artifacts that reference `digest`. Call after an upload or a deletion."""
@@ -56,9 +61,13 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         """Records which of an artifact's uploads are stored on this controller, and which have gone missing."""
         state, domain = self.state, key[0]
         spec = ARTIFACT.read(state, *key)
-        if spec is None or not exists(state, *key) or not self._is_writable(domain):
+        record_key = content_key(*key, list_record_domains(state, domain, self._domain)[-1])
+        if spec is None or not self._is_writable(record_key.domain):
             return None
-        record_key = Key(*key, ARTIFACT_CONTENT)
+        if not exists(state, *key):
+            if record_key.domain == domain:
+                return None
+            spec = ArtifactSpec()  # The deletion of an inherited artifact does not cover the record, so clear it.
         local_writes = tuple(
             write for write in state.siblings(record_key) if write.origin.controller == self.controller_id
         )
@@ -72,6 +81,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         missing_digests = {
             digest for digest in expected_digests - stored_digests if not await self._payloads.is_deleted(digest)
         }
+        missing_digests -= self._find_upstream_digests(*key)
         if is_copying and missing_digests - was_missing:
             return RECHECK_INTERVAL_S  # Another replica may have the content.
         record = ArtifactContent(stored_digests=sorted(stored_digests), missing_digests=sorted(missing_digests))
@@ -85,6 +95,16 @@ class ContentTracker(Reconciler[tuple[str, str]]):
     def _is_writable(self, domain: str) -> bool:
         tree = self.state.authority
         return domain in tree.records and tree.is_within(domain, self._domain)
+
+    def _find_upstream_digests(self, domain: str, subject: str) -> set[str]:
+        """Returns the content of an inherited artifact that this controller can download from an ancestor."""
+        digests: set[str] = set()
+        for child, parent in pairwise(reversed(list_record_domains(self.state, domain, self._domain))):
+            if has_manual_link(self.state.authority, child):
+                break
+            for write in self.state.siblings(content_key(domain, subject, parent)):
+                digests.update(write.body().stored_digests)
+        return digests
 
     async def _find_stored_digests(self, domain: str, spec: ArtifactSpec, expected_digests: set[str]) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""

@@ -115,6 +115,6 @@ def describe_lost_payload(state_view: StateView, index: ReleaseIndex, domain: st
     for name, component in sorted(spec.components.items()):
         for artifact in index.artifacts(domain, component.target_version, name):
             location = (artifact.claim.domain, artifact.subject)
-            if payloads := [content for content in missing_content(state_view, *location) if content.payload]:
+            if payloads := [content for content in missing_content(state_view, *location, domain) if content.payload]:
                 return f"{describe_missing(*location, payloads)}: {upload_command(*location)}"
     return ""

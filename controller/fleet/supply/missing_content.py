@@ -3,34 +3,61 @@
 The log replicates an artifact's declaration but not its files, and the declaration does not show whether the files were
 ever uploaded. Each controller therefore lists the uploads that it stores in an `ArtifactContent` record. A controller
 replaces only its own value, so values from different controllers remain concurrent.
+
+A controller cannot write in an ancestor's domain, so it keeps the records of inherited artifacts in its own domain.
+Such a loss concerns only that controller's subtree.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from controller.fleet.state_view import StateView, exists
+from controller.fleet.state_view import StateView, exists, get_authority_table
 from controller.fleet.supply.content_access import get_referenced_blobs, get_referenced_digests
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
 from federation.events.identifiers import Key
+from souverix.internal.v1.facts_pb2 import ArtifactContent
 from souverix.v1.artifact_pb2 import MissingContent
 
+#: The collection of the records about inherited artifacts, whose subjects are "uploads/{domain}/artifacts/{id}".
+UPLOADS = "uploads"
 
-def missing_content(state_view: StateView, domain: str, subject: str) -> list[MissingContent]:
-    """Returns the content of an artifact that was uploaded but is no longer stored by any controller."""
+
+def content_key(domain: str, subject: str, record_domain: str) -> Key[ArtifactContent]:
+    """Returns the key of an artifact's record in `record_domain`, which is `domain` or one of its descendants."""
+    return Key(record_domain, subject if record_domain == domain else f"{UPLOADS}/{domain}/{subject}", ARTIFACT_CONTENT)
+
+
+def parse_upload_subject(subject: str) -> tuple[str, str]:
+    """Returns the domain and subject of the artifact that a subject in `UPLOADS` refers to."""
+    domain, _, artifact_subject = subject.removeprefix(f"{UPLOADS}/").partition("/")
+    return domain, artifact_subject
+
+
+def list_record_domains(state_view: StateView, domain: str, reader: str) -> Sequence[str]:
+    """Returns the path from an artifact's `domain` down to `reader`, or only `domain` if it is no ancestor."""
+    path = get_authority_table(state_view).get_path(reader) or ()
+    return path[path.index(domain) :] if domain in path else (domain,)
+
+
+def missing_content(state_view: StateView, domain: str, subject: str, reader: str = "") -> list[MissingContent]:
+    """Returns the content of an artifact that was uploaded, but is no longer available in the domain `reader`.
+
+    `reader` defaults to the artifact's domain.
+    """
     lost_by: dict[str, str] = {}
-    stored_digests: set[str] = set()
-    for write in state_view.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
-        record = write.body()
-        lost_by.update(dict.fromkeys(record.missing_digests, write.origin.controller))
-        stored_digests.update(record.stored_digests)
+    for record_domain in list_record_domains(state_view, domain, reader):
+        writes = state_view.siblings(content_key(domain, subject, record_domain))
+        lost_by |= {digest: write.origin.controller for write in writes for digest in write.body().missing_digests}
+        for digest in (digest for write in writes for digest in write.body().stored_digests):
+            lost_by.pop(digest, None)
     spec = ARTIFACT.read(state_view, domain, subject) if lost_by else None
     if spec is None or not exists(state_view, domain, subject):
         return []
     blobs = {blob.digest for blob in get_referenced_blobs(spec)}
     return [
         MissingContent(digest=digest, controller=lost_by[digest], payload=digest not in blobs)
-        for digest in sorted(get_referenced_digests(spec).intersection(lost_by) - stored_digests)
+        for digest in sorted(get_referenced_digests(spec).intersection(lost_by))
     ]
 
 

@@ -10,9 +10,15 @@ from controller.features.attention.state_check import CheckContext, Tracker, sub
 from controller.fleet.attention.rules import Severity
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.state_view import committed_state, get_authority_table, is_retired, optional_ms
-from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
+from controller.fleet.supply.missing_content import (
+    UPLOADS,
+    describe_missing,
+    missing_content,
+    parse_upload_subject,
+    upload_command,
+)
 from controller.fleet.supply.release_index import ReleaseIndex
-from federation.events.aspects import ARTIFACT, EXISTENCE, RELEASE_CLAIM
+from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE, RELEASE_CLAIM
 from federation.state.applied import AppliedCommit
 from souverix.v1 import attention_pb2
 
@@ -108,7 +114,22 @@ ARTIFACT_CONTENT_MISSING = AttentionKind(
 @subject_check("artifacts")
 def check_artifact_content(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Reports uploaded content that a controller has lost, until it is uploaded again or the artifact is deleted."""
-    missing = missing_content(context.state_view, domain, subject)
+    return _report_missing_content(context, domain, subject, (domain, subject))
+
+
+@subject_check(UPLOADS)
+def check_inherited_artifact_content(context: CheckContext, domain: str, subject: str) -> CheckResult:
+    """Reports the content of an ancestor's artifact that the controller of `domain` has lost."""
+    record = ARTIFACT_CONTENT.read(context.state_view, domain, subject)
+    artifact = parse_upload_subject(subject)
+    is_inherited = get_authority_table(context.state_view).is_within(domain, artifact[0])
+    if record is None or not record.missing_digests or not is_inherited:
+        return CheckResult()
+    return _report_missing_content(context, domain, subject, artifact)
+
+
+def _report_missing_content(context: CheckContext, domain: str, subject: str, artifact: tuple[str, str]) -> CheckResult:
+    missing = missing_content(context.state_view, *artifact, domain)
     if not missing:
         return CheckResult()
     condition = Condition(
@@ -117,7 +138,8 @@ def check_artifact_content(context: CheckContext, domain: str, subject: str) -> 
         subject,
         Severity.HIGH,
         context.now_ms,
-        describe_missing(domain, subject, missing),
-        upload_command(domain, subject),
+        describe_missing(*artifact, missing),
+        upload_command(*artifact),
+        about=artifact[1].partition("/")[2],
     )
     return CheckResult((condition,))
