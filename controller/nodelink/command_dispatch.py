@@ -155,11 +155,11 @@ class Dispatcher:
                 listeners.enter_context(self._replica.changes.listen(self._traces.on_commit))
             deliverer = await self._new_deliverer(journal, {})
             while True:
-                await self._replica.import_idle.wait()
+                await self._replica.delivery_hold.wait()
                 if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
-                    await self._replica.import_idle.wait()
+                    await self._replica.delivery_hold.wait()
                 self._desired_states = DesiredStates(self._replica.state)
                 effects: list[Effect] = []
                 for item in self._next_inputs(journal, deliverer):

@@ -106,7 +106,7 @@ class DriftCorrector:
             for link in self._links:
                 self.link_opened(link)
             while True:
-                await self._replica.import_idle.wait()
+                await self._replica.delivery_hold.wait()
                 to_send = []
                 for node in self._nodes.pop_due():
                     with self._nodes.attempt(node):

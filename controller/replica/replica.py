@@ -42,6 +42,7 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
 from controller.replica.continuity import ContinuityGuard, choose_incarnation_after
+from controller.replica.delivery_hold import DeliveryHold
 from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, get_candidate_name
@@ -165,10 +166,8 @@ class Replica:
         self.nodes_observed_ms = 0
         #: Returns the record of the bundles exchanged with a peer, without blocking.
         self.get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None
-        #: Cleared while the events of a parent's bundle volume are being committed. Wait for it before acting on nodes,
-        #: because a later commit of the volume can cancel a command or revert an edit.
-        self.import_idle = asyncio.Event()
-        self.import_idle.set()
+        #: Wait for this before acting on nodes.
+        self.delivery_hold = DeliveryHold()
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         self.routes = Routes(self.state, config.controller.domain)

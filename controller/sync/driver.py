@@ -156,6 +156,8 @@ class SessionDriver:
         self._is_wait_announced = False
         self._wait_frames_since_tick = 0
         self._pending_frame_count = 0
+        #: Stays true after the hold has timed out, so that an endless backlog cannot renew it.
+        self._has_started_hold = False
         self._ingest_slots = asyncio.Semaphore(MAX_INGESTING_FRAMES_PER_CHILD)
         self._trace = SessionTrace(replica.telemetry)
 
@@ -170,6 +172,7 @@ class SessionDriver:
                 await asyncio.wait({receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
+                self._replica.delivery_hold.release(self)
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
@@ -343,6 +346,7 @@ class SessionDriver:
                 self.last_seen_ms = wall_ms()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
                 self._update_in_sync_period(time.monotonic())
+                self._release_hold_if_complete()
                 if self.session.transport.has_output:
                     self._may_have_frames.set()
         except OSError as error:
@@ -405,12 +409,26 @@ class SessionDriver:
     def _start_ingest(self, effect: Ingest) -> None:
         """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
         if not self.is_child:
-            self.start_task(self._ingest(effect))
+            if effect.is_partial and not self._has_started_hold:
+                self._has_started_hold = True
+                self._replica.delivery_hold.start(self)
+            self._pending_frame_count += 1
+            self.start_task(self._ingest_from_parent(effect))
         elif self._pending_frame_count < MAX_PENDING_FRAMES:
             self._pending_frame_count += 1
             self.start_task(self._queue_ingest(effect))
         elif self.closed is None:
             self._fail(f"too many frames are waiting to be committed (limit {MAX_PENDING_FRAMES})")
+
+    async def _ingest_from_parent(self, effect: Ingest) -> None:
+        await self._ingest(effect)
+        self._pending_frame_count -= 1
+        self._release_hold_if_complete()
+
+    def _release_hold_if_complete(self) -> None:
+        if self._has_started_hold and not (self.session.has_partial_changes or self._pending_frame_count):
+            self._has_started_hold = False
+            self._replica.delivery_hold.release(self)
 
     async def _queue_ingest(self, effect: Ingest) -> None:
         async with self._ingest_slots, self._scheduler.ingest_slots:
@@ -493,6 +511,8 @@ class SessionDriver:
         if applied_commit.authority_changed or applied_commit.select_keys(DOMAIN_SPEC):
             self._tree_changed = True
         self._is_routine = self._is_routine and self._may_delay(applied_commit)
+        if self._replica.delivery_hold.is_active:
+            self.session.extend_backlog()
         if self.downstream is not None:
             self.downstream.on_commit(applied_commit)
         self._schedule_wake()

@@ -25,6 +25,8 @@ class Ingest:
 
     runs: Sequence[event_pb2.Run]
     size: int
+    #: True if nodes must not act on these runs yet (see `federation.sync.partial_changes`).
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from federation.sync.link.transport import Transport
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
 from federation.sync.pacing import Pacer
+from federation.sync.partial_changes import PartialChangeMarker, has_control_events
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
 from federation.sync.replay import ReplayMeter, ReplayProgress
 from federation.sync.settings import PeerRole, SyncSessionSettings
@@ -74,6 +75,8 @@ class SyncSession:
         self.peer_replica = ""
         self.peer_hello = sync_pb2.Hello()
         self.peer_in_sync = False
+        #: Whether the parent has announced more control events, which may withdraw those received so far.
+        self.has_partial_changes = False
         #: Set by the driver while it is fetching an SBOM, which keeps this side from reporting that it is in sync.
         self.is_fetching = False
         #: The data categories that the parent is currently throttling.
@@ -98,6 +101,7 @@ class SyncSession:
             self.scope.get_branch,
             self.scope.needs_arrival_times,
         )
+        self._marker = PartialChangeMarker(state, self._outbox, settings.has_partial_changes)
         self._pending_read: ReadLog | None = None
         self._credit = FlowControl()
         #: Until this time, the backlog is sent in small parts because more control events are expected.
@@ -197,6 +201,11 @@ class SyncSession:
             self._outbox.routine_from = self._state.next_offset
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)
+
+    def extend_backlog(self) -> None:
+        """Makes a child wait for the control events of all commits so far, before it acts on any that it lacks."""
+        if self.peer_role is PeerRole.CHILD:
+            self._marker.extend()
 
     def on_compared(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
         """Starts streaming after a `Compare` effect found no forks, and processes the buffered frames."""
@@ -368,6 +377,7 @@ class SyncSession:
             self.heartbeats.handle_heartbeat(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
+                self.has_partial_changes &= frame.heartbeat.is_partial
                 self._replay.release()
             return self._close_if_in_sync(now_ms)
         if kind == "state_report" and self._verification is not None:
@@ -451,6 +461,7 @@ class SyncSession:
         self._outbox.reposition()
         self._outbox.routine_from = self._state.next_offset
         self._pacer.release(self._state.next_offset)
+        self.extend_backlog()
         acknowledged = Acknowledged(self.peer_domain, self._acknowledgements.sent_positions())
         telemetry = send_effects(self._acknowledgements.telemetry_frames())
         return [Live(), acknowledged, *telemetry, *self._pump(now_ms)]
@@ -460,6 +471,8 @@ class SyncSession:
         received_runs = self._inbox.parse_runs(runs)
         if not received_runs:
             raise PeerError("the peer sent an empty event frame")
+        if self.peer_role is PeerRole.PARENT and has_control_events(runs):
+            self.has_partial_changes = runs.is_partial
         size_bytes = sum(sum(map(len, run.events[:])) for _, run in received_runs)
         self._credit.record_received(size_bytes)
         accepted_runs = self._intake.admit_runs(received_runs, now_ms)
@@ -471,7 +484,7 @@ class SyncSession:
             self._replay.release()
         if not accepted_runs:
             return self.on_ingested((), size_bytes, now_ms)
-        return [Ingest([run for _, run in accepted_runs], size_bytes)]
+        return [Ingest([run for _, run in accepted_runs], size_bytes, self.has_partial_changes)]
 
     def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""
@@ -517,12 +530,15 @@ class SyncSession:
             )
             if runs_frame is None:
                 break
+            self._marker.mark(runs_frame.frame.runs)
             credit.record_sent(runs_frame.size)
             self._announced_in_sync = False
             effects.append(Send(runs_frame.frame, runs_frame.is_backlog))
         if self._pending_read is None and credit.can_send:
             read_request = self._outbox.next_read()
-            if read_request is not None and self._pacer.may_read(read_request.first_offset):
+            if read_request is not None and (
+                self._marker.is_awaited(read_request.first_offset) or self._pacer.may_read(read_request.first_offset)
+            ):
                 self._pending_read = read_request
                 effects.append(read_request)
         return effects
@@ -554,9 +570,11 @@ class SyncSession:
         in_sync = self._announced_in_sync = self.is_in_sync
         has_backlog = self._outbox.has_backlog or not self._credit.can_send
         is_stalled = self._settings.is_stalled() or Lane.STATE in self._outbox.paused_lanes
-        return self.heartbeats.build_frame(
+        frame = self.heartbeats.build_frame(
             now_ms, hlc_timestamp, in_sync=in_sync, has_backlog=has_backlog, is_stalled=is_stalled
         )
+        frame.heartbeat.is_partial = self._settings.has_partial_changes()
+        return frame
 
     def _protocol_error(self, message: str) -> list[Effect]:
         return self._close_with_goodbye(

@@ -157,10 +157,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if self._engine.has_work(run):
             await self._load_child_histories(run)
             unreachable_children.update(await self._check_links(run.domain))
-            import_idle = self.replica.import_idle
-            while not (import_idle.is_set() and self._engine.refresh(REFRESH_BATCH_ROWS)):
+            hold = self.replica.delivery_hold
+            while hold.is_active or not self._engine.refresh(REFRESH_BATCH_ROWS):
                 await asyncio.sleep(0)
-                await import_idle.wait()
+                await hold.wait()
         origin = Origin(self.controller_id, self.replica.incarnation)
         if has_partial_import := self._has_partial_import():
             self._runs_awaiting_import.add(run)
@@ -175,8 +175,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _has_partial_import(self) -> bool:
         parent = self.replica.config.parent
-        history = self._handover.ledger.peer(parent.controller) if parent else None
-        return history is not None and history.partial_import_counter > 0
+        return parent is not None and self._handover.ledger.has_partial_import(parent.controller)
 
     async def _load_child_histories(self, run: DomainRun) -> None:
         """Caches each child's view of a new revision in slices. Otherwise, the first decision would build them all."""

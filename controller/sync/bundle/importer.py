@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -223,23 +223,21 @@ class BundleImporter:
                 self.phase, self.bytes_processed = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.ensure_space(result.payloads)
-                if peer.is_parent and checker.new_events:
+                if has_parent_events := peer.is_parent and checker.new_events > 0:
                     await asyncio.to_thread(self._ledger.record_import_start, manifest)
                 if before_applying is not None and peer.is_parent:
                     await before_applying(result)
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                if peer.is_parent:
-                    self._replica.import_idle.clear()
-                try:
+                with self._replica.delivery_hold.start_after(self._ledger) if has_parent_events else nullcontext():
                     await self._apply(reader, contents, scope, checker, result)
-                finally:
-                    self._replica.import_idle.set()
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
             await run_uninterrupted(self._acknowledge(manifest, reader.key_id, result))
+            if peer.is_parent and not self._ledger.has_partial_import(peer.controller):
+                self._replica.delivery_hold.release(self._ledger)
             await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {

@@ -88,6 +88,11 @@ class BundleLedger:
             and peer.imported_counter == manifest.counter
         )
 
+    def has_partial_import(self, controller: str) -> bool:
+        """Returns whether `controller` is the parent, and only a part of its latest bundle has been imported."""
+        peer = self._load_peers().get(controller)
+        return peer is not None and peer.partial_import_counter > 0
+
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
         """Returns the stream forks that a child must discard, based on its most recently imported bundle."""
         peer = self._load_peers().get(controller)
