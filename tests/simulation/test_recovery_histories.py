@@ -561,6 +561,22 @@ def test_a_genuine_id_collision_outlasts_a_replacement(air_gapped: tuple[int, ..
     assert not story.list_names(region, "rack")
 
 
+@pytest.mark.parametrize("is_revoked_by_root", [True, False])
+def test_a_revocation_keeps_writes_in_a_duplicate_domain_only_if_its_author_has_them(is_revoked_by_root: bool) -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    story.disconnect(region)
+    story.declare(zone, "rack", zone.domain)
+    story.declare(root, "rack", root.domain)
+    story.reconnect(region)
+    spec = node_pb2.NodeSpec(display_name="of the zone")
+    story.submit(zone, lambda p: p.write("rack", NODE, NODE_SPEC, spec, principal=PRINCIPAL))
+
+    story.replace(root if is_revoked_by_root else region, zone)
+
+    assert story.list_names(region, "rack") == (set() if is_revoked_by_root else {"of the zone"})
+
+
 @pytest.mark.parametrize("air_gapped", [(), (2,)])
 def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[int, ...]) -> None:
     story = Story(*air_gapped)
