@@ -77,19 +77,22 @@ class ReceivedSecrets:
         try:
             if (tpm := self._tpm()) is None:
                 if self._credentials is not None and secrets.is_in_tpm:
-                    raise SecretNotDelivered(
+                    self._record_problem(
                         "the secrets are protected by a TPM, but the certificate has a file-based key that no "
                         "controller has accepted yet; if this persists, restore the TPM-backed certificate"
                     )
                 return False
             await tpm.device.run(partial(tpm.prepare, is_needed=secrets.has_secrets))
         except (OSError, TrustError, TpmError) as error:
-            if str(error) != self._problem:
-                EventLog().error("secrets_key_unavailable", cause=error)
-            self._problem = str(error)
+            self._record_problem(error)
             return False
         self._problem = ""
         return secrets.has_secrets and self._store.restore()
+
+    def _record_problem(self, cause: Exception | str) -> None:
+        if str(cause) != self._problem:
+            EventLog().error("secrets_key_unavailable", cause=cause)
+        self._problem = str(cause)
 
     async def receive_with_retries(self, request: ResolvedConfig) -> None:
         """Stores a request's secrets, retrying while the TPM is temporarily unavailable. Raises StateUnavailable."""
