@@ -35,8 +35,7 @@ from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Proposal
-from federation.writes.proposal import Savepoint
+from federation.writes.proposal import Proposal, Savepoint
 from souverix.internal.v1.event_pb2 import Commit
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2

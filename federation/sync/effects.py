@@ -25,6 +25,8 @@ class Ingest:
 
     batches: Sequence[event_pb2.EventBatch]
     size: int
+    #: True if nodes must not act on these batches yet (see `federation.sync.partial_changes`).
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -224,7 +224,7 @@ def test_rollback_reinstalls_a_slot_that_was_overwritten_during_the_soak(updater
     device.restart()
 
     updater.do("rollback", target=old)
-    assert updater.inspect() == running(device, "1.0")
+    assert updater.inspect() == expected_inspection(device, "1.0")
 
 
 def test_recovers_from_a_kill_during_installation(

@@ -157,9 +157,9 @@ def test_a_retry_does_not_deliver_an_overriding_version_with_its_configuration()
 
 
 def test_a_retry_does_not_use_overriding_configuration_keys_as_its_canary() -> None:
-    site = running({"sip": spec("1.0", port=1, expires=1)})
-    site.override(sip=spec(port=9))
-    site.edit({"sip": spec("1.0", port=2, expires=1)})
+    site = site_on_stable_revision({"sip": component_spec("1.0", port=1, expires=1)})
+    site.override(sip=component_spec(port=9))
+    site.edit({"sip": component_spec("1.0", port=2, expires=1)})
     site.control("RETRY")
     assert site.step() is StartResult.PINNED
 
