@@ -50,7 +50,8 @@ class ReplicaDirectory:
         ]
         replicas = sorted([self.local_record, *other_replicas[: MAX_REPLICAS - 1]], key=lambda replica: replica.id)
         # A stopped replica counts, because it can return and become the leader.
-        self._replica.controller_build = find_oldest_build(each.build for each in replicas if each.HasField("build"))
+        builds = (replica.build for replica in replicas if replica.HasField("build"))
+        self._replica.record_controller_build(find_oldest_build(builds))
         return {replica.id: replica for replica in replicas}
 
     async def get_live_replicas(self) -> set[str]:

@@ -276,6 +276,10 @@ class Replica:
         """Records the `is_stalled` value that the leader has reported to this standby."""
         self._is_leader_stalled = is_stalled
 
+    def record_controller_build(self, build: Build | None) -> None:
+        """Records the build of the oldest replica in the registry."""
+        self.controller_build = build
+
     def record_node_observation(self, time_s: float) -> None:
         """Records when a leader last kept the state of its nodes up to date, in seconds since the epoch."""
         time_ms = int(time_s * 1000)

@@ -47,7 +47,7 @@ def test_node_remains_manageable_after_the_leader_is_killed(federation: LocalFed
     def assert_zone_leader(replica: int) -> None:
         for ctl in (root, zone):
             row = ctl("get", "controllers").out.splitlines()[-1]
-            assert row.split()[2:6] == ["etcd", f"r{replica}", f"{STEADY_LEASE_TTL_S:g}s", "TTL"]
+            assert row.split()[3:7] == ["etcd", f"r{replica}", f"{STEADY_LEASE_TTL_S:g}s", "TTL"]
 
     # A node enrolls in the zone, and the root can send it commands.
     federation.start_agent(ZONE, NODE)

@@ -82,8 +82,11 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(controll
     )
     apply = command_pb2.ApplyConfig.FromString(forged.SerializeToString())
 
-    await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
+    error = await expect_rpc_error(issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply)))
+    assert error.info.reason == "FIELDS_UNKNOWN"
 
+    apply.DiscardUnknownFields()
+    await issue_command(controller, "n1", action=command_pb2.Action(apply_config=apply))
     received = (await agent.receive("command")).command.action.apply_config
     assert received.components["modem"].document == forged.components["modem"].document
     assert b"forged" not in received.SerializeToString()
