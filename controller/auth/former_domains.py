@@ -40,7 +40,7 @@ class FormerDomains:
 
         Raises `CertificateRejected`.
         """
-        identity, current_trust = (certificate_identity(certificate), read_domain_trust(self._state, self._own_domain))
+        identity, current_trust = certificate_identity(certificate), read_domain_trust(self._state, self._own_domain)
         former_trust = self._trust.get(identity.domain)
         if former_trust is None or current_trust is None or identity.kind not in (Kind.NODE, Kind.RELAY):
             return None

@@ -28,7 +28,7 @@ def find_config_mismatches(config: ControllerConfig, state: FederationState) -> 
     record = state.authority.records.get(domain)
     if config.sync is None or record is None or not record.parent:
         return []
-    file_value, log_value = (_format_section(config.sync), _format_strategy(record.sync))
+    file_value, log_value = _format_section(config.sync), _format_strategy(record.sync)
     if file_value == log_value:
         return []
     advice = (

@@ -182,7 +182,7 @@ class KeyReplacement:
         return IssuingCa(key, (certificate, root.certificate))
 
     def _write_identity(self, store: KeyStore, ca: IssuingCa, old_leaf: x509.Certificate | None) -> None:
-        key, servers = (new_tls_key(), get_extra_server_names(ca, old_leaf) if old_leaf else ServerNames())
+        key, servers = new_tls_key(), get_extra_server_names(ca, old_leaf) if old_leaf else ServerNames()
         leaf = ca.issue(key.public_key(), Kind.CONTROLLER, self._config.controller.id, utc_now(), servers=servers)
         store.write_identity(to_pem(key), (leaf, *ca.intermediates))
 

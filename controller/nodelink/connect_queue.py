@@ -151,7 +151,7 @@ class ConnectQueue:
         Raises:
             ConnectionRejected: If the hello is replaced, the queue is full, or the agent is about to time out.
         """
-        key, limiter = ((caller, hello.node), self._backlog_limiter if is_behind else self._in_sync_limiter)
+        key, limiter = (caller, hello.node), self._backlog_limiter if is_behind else self._in_sync_limiter
         previous_timeout = self._waiter_timeouts.pop(key, None)
         if previous_timeout is not None and not previous_timeout.expired():
             previous_timeout.reschedule(asyncio.get_running_loop().time())

@@ -128,7 +128,7 @@ class Snapshot:
         return self._find_pending_rollouts(ALL_ROWS)
 
     def _find_pending_rollouts(self, rows: Rows) -> Column:
-        row_indexes, count_pending = (np.arange(len(self.columns))[rows], self.columns.pending_rollouts)
+        row_indexes, count_pending = np.arange(len(self.columns))[rows], self.columns.pending_rollouts
         return count_pending(row_indexes, self.now_ms) if count_pending else np.full(len(row_indexes), NOT_COUNTED)
 
     def in_stages(self, stages: Collection[LifecycleStage], rows: Rows = ALL_ROWS) -> npt.NDArray[np.bool_]:

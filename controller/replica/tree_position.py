@@ -68,7 +68,7 @@ def position_problems(config: ControllerConfig) -> Iterator[str]:
 
 
 def _iter_parent_problems(config: ControllerConfig, position: TreePosition) -> Iterator[str]:
-    configured_parent, recorded_parent = (config.parent.controller if config.parent else "", position.parent_controller)
+    configured_parent, recorded_parent = config.parent.controller if config.parent else "", position.parent_controller
     if configured_parent != recorded_parent and (configured_parent or config.trust.genesis):
         remedy = f"Set [parent] back to {recorded_parent} and its addresses" if recorded_parent else "Remove [parent]"
         yield (

@@ -85,7 +85,7 @@ class BlobDownloads(ServicePart):
         reporters = await self._blobs.owners.reported.find_owning_domains(digest)
         uploaders = await self._blobs.owners.uploaded.find_owning_domains(digest)
         # Content that no domain has reported belongs to the controller's own domain.
-        return (referring_domain, None, any(map(can_read, (reporters or {self._own_domain}) | uploaders)))
+        return referring_domain, None, any(map(can_read, (reporters or {self._own_domain}) | uploaders))
 
     def _not_found_error(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
         """Builds the error for an unavailable blob. `domain` is a visible domain that references it, if any."""

@@ -280,7 +280,7 @@ class RejectionAudit:
         is_denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
         own_domain = self.replica.config.controller.domain
-        subject, requested_resource = (metadata.get("subject", ""), _get_target_resource(request, own_domain))
+        subject, requested_resource = metadata.get("subject", ""), _get_target_resource(request, own_domain)
         resource = requested_resource if requested_resource.endswith(subject) else subject
         record = caller.audit_record(
             method,

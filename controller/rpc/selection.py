@@ -56,7 +56,7 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
         state_view, freshness = view, compute_past_freshness(replica, view, time_ms)
     else:
         await replica.nodes.catch_up()
-        state_view, freshness, columns = (replica.state, get_current_freshness(replica), replica.nodes.columns)
+        state_view, freshness, columns = replica.state, get_current_freshness(replica), replica.nodes.columns
     mask = columns.in_domains(set(domains))
     if matches is not None:
         mask &= matches(Snapshot.from_freshness(columns, freshness, domains), ALL_ROWS)

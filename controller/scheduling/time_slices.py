@@ -60,7 +60,7 @@ class TimeSlicer:
 
     async def pause(self, spent_s: float) -> None:
         """Pauses after a slice that took `spent_s`, long enough to keep the work within its share of time."""
-        start_s, start_cpu_s, start_rpc_count = (time.monotonic(), time.thread_time(), self._rpc_counter.count)
+        start_s, start_cpu_s, start_rpc_count = time.monotonic(), time.thread_time(), self._rpc_counter.count
         await asyncio.sleep(min(spent_s * (1 / self._time_fraction - 1), MAX_PAUSE_S))
         elapsed_s, cpu_s = time.monotonic() - start_s, time.thread_time() - start_cpu_s
         new_rpc_count = self._rpc_counter.count - start_rpc_count

@@ -110,7 +110,7 @@ class ParentDialer:
     async def run(self, journal: Journal) -> None:
         """Maintains the link until cancelled. Runs as a leader task."""
         await self._addresses.load()
-        self._leader_since_s, self._strategy = (time.monotonic(), get_effective_sync_strategy(self._replica))
+        self._leader_since_s, self._strategy = time.monotonic(), get_effective_sync_strategy(self._replica)
         with self._replica.changes.listen(self._update_strategy):
             await self._maintain_link(journal)
 

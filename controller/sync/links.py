@@ -219,7 +219,7 @@ class Links:
         If the child is only switching certificates, the previous session gets a grace period, so that the child can
         drain its forwarded writes and close the session itself.
         """
-        reason, message = (sync_pb2.GOODBYE_REASON_REPLACED, "replaced by a newer session from the same peer")
+        reason, message = sync_pb2.GOODBYE_REASON_REPLACED, "replaced by a newer session from the same peer"
         if previous_driver.certificate == driver.certificate:
             previous_driver.close(reason, message)
         else:

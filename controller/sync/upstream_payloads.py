@@ -76,7 +76,7 @@ class ParentPayloadClient:
                         if len(responses) == 1 and not timeout.expired():
                             wait_s = RESPONSE_GRACE_S + 4 * (time.monotonic() - started_s)
                             timeout.reschedule(asyncio.get_running_loop().time() + wait_s)
-                        has_response, has_more_routes = (True, dialer.record_rejection(connection.route))
+                        has_response, has_more_routes = True, dialer.record_rejection(connection.route)
                 except grpc.aio.AioRpcError as error:
                     if not has_response:
                         errors.append(f"{address}: {error.details()}")

@@ -129,7 +129,7 @@ def context_after(siblings: Siblings) -> CausalContext:
         return ()
     if len(siblings) == 1:
         [current_write] = siblings
-        origin, sequence, context = (current_write.origin, current_write.sequence, current_write.context)
+        origin, sequence, context = current_write.origin, current_write.sequence, current_write.context
         # Fast path: when one origin made all the writes, its latest sequence number covers the earlier ones.
         if not context or (len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence):
             return (as_dot((origin, sequence)),)

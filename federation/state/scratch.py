@@ -110,7 +110,7 @@ class ScratchState(FederationState):
     table: ScratchTable
 
     def __init__(self, base: FederationState) -> None:
-        table, conflicts, confirmations = (ScratchTable(base.table), ConflictLedger(), Confirmations())
+        table, conflicts, confirmations = ScratchTable(base.table), ConflictLedger(), Confirmations()
         conflicts.open_keys.update(base.conflicts.open_keys)
         confirmations.confirmed_sequences.update(base.confirmations.confirmed_sequences)
         copies: dict[int, Any] = {

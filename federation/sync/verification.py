@@ -340,7 +340,7 @@ class LinkVerification:
         if not self._pending_domains:
             if now_ms < self._next_round_ms and (self._was_last_round_in_sync or not is_in_sync):
                 return []
-            self._next_round_ms, self._was_last_round_in_sync = (now_ms + self._interval_ms, is_in_sync)
+            self._next_round_ms, self._was_last_round_in_sync = now_ms + self._interval_ms, is_in_sync
             self._interval_ms = min(2 * self._interval_ms, MAX_INTERVAL_MS)
             self._pending_domains = self._peer.list_domains(self._scope)
             self._has_several_steps = len(self._pending_domains) > DOMAINS_PER_FRAME

@@ -56,7 +56,7 @@ def needs_new_incarnation(state: FederationState, identity: Identity) -> bool:
 
 def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
     """Records the final positions of a replaced key. Errors from `Proposal.write` are propagated."""
-    state, controller, domain = (proposal.state, proposal.identity.controller, proposal.identity.domain)
+    state, controller, domain = proposal.state, proposal.identity.controller, proposal.identity.domain
     ends = sorted(
         (compute_stream_digest(stream), last_sequence)
         for stream in state.stream_directory.list_written_by(controller)

@@ -273,7 +273,7 @@ def _classify_mismatched_batch(
     if keys.has_key(writer, batch.signature.key_id):
         is_genuine = keys.is_signature_valid(stream, batch.signature)
     else:
-        own_domains, peer_domains = (keys.list_granted_domains(state.controller), keys.list_granted_domains(peer))
+        own_domains, peer_domains = keys.list_granted_domains(state.controller), keys.list_granted_domains(peer)
         is_upstream = any(
             state.authority.is_within(domain, peer_domain)
             for domain in own_domains - peer_domains
@@ -314,7 +314,7 @@ def _is_outside_peer_subtree(peer: str, controller: str, local_origin: Origin, s
     events, which arrive over another link.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own_domains, peer_domains = (keys.list_granted_domains(local_origin.controller), keys.list_granted_domains(peer))
+    own_domains, peer_domains = keys.list_granted_domains(local_origin.controller), keys.list_granted_domains(peer)
     origin_domains = keys.list_granted_domains(controller)
     is_downstream = any(
         is_within(domain, own_domain) for domain in peer_domains - own_domains for own_domain in own_domains

@@ -161,7 +161,7 @@ class _Comparison:
 
     def __init__(self, descriptor: Any, text: str) -> None:
         left_operand, equals, self._value = (part.strip() for part in text.partition("="))
-        self._is_negated, self._path = (left_operand.endswith("!"), left_operand.removesuffix("!").strip())
+        self._is_negated, self._path = left_operand.endswith("!"), left_operand.removesuffix("!").strip()
         if not equals:
             raise BadInput(f"invalid condition {text!r}", "use FIELD=VALUE, FIELD!=VALUE or delete")
         self._fields: list[Any] = []

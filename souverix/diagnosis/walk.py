@@ -154,8 +154,8 @@ def _route_rank(probe: RouteProbe) -> tuple[int, ...]:
     """
     if probe.has_passed:
         is_standby = probe.answer is not None and probe.answer.HasField("standby")
-        return (not is_standby, _STEP_ORDER.index(CheckStep.TLS), not probe.route.proxy)
-    return (False, _STEP_ORDER.index(probe.findings[-1].step), not probe.route.proxy)
+        return not is_standby, _STEP_ORDER.index(CheckStep.TLS), not probe.route.proxy
+    return False, _STEP_ORDER.index(probe.findings[-1].step), not probe.route.proxy
 
 
 def _reaches_leader(address_probes: Sequence[AddressProbe]) -> bool:

@@ -31,7 +31,7 @@ class SimulatedCertificates:
         now = datetime.now(UTC)
         current = self._issued_credentials.get((kind, name))
         if current is not None:
-            not_before, not_after = (current.leaf.not_valid_before_utc, current.leaf.not_valid_after_utc)
+            not_before, not_after = current.leaf.not_valid_before_utc, current.leaf.not_valid_after_utc
             if now < not_before + (not_after - not_before) / 2:
                 return current
         key = new_tls_key()

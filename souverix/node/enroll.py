@@ -126,7 +126,7 @@ def enroll(
     settings, directory = _load_certificate_settings(config, options)
     if tpm or tpm_device:
         secret, token_pins = _read_token(token, token_file) if token or token_file else ("", PinnedRoots())
-        fingerprint, pinned_roots = (root_fingerprint or ("" if roots else token_pins.fingerprint), None)
+        fingerprint, pinned_roots = root_fingerprint or ("" if roots else token_pins.fingerprint), None
         if fingerprint or roots:
             pinned_roots = load_pinned_roots(directory, fingerprint, roots, token_pins.cas)
         ensure_tpm_certificate(tpm_device, settings, directory, pinned_roots, secret, replace, wait_s)

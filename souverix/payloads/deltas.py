@@ -96,11 +96,11 @@ class DeltaPayloads(Payloads):
             bases = [base for base in bases if base in archives and self._is_worth_trying(base, digest)][:1]
             if digest not in archives or not bases:
                 return None
-            search, may_start = (partial(self._create_delta, archives[bases[0]], archives[digest]), may_create)
+            search, may_start = partial(self._create_delta, archives[bases[0]], archives[digest]), may_create
         elif self._find_upstream is None or self._remaining_bytes.get(digest):
             return None
         else:
-            search, may_start = (partial(self._request_upstream, self._find_upstream, digest, bases), lambda: True)
+            search, may_start = partial(self._request_upstream, self._find_upstream, digest, bases), lambda: True
         key = (digest, *bases)
         if key not in self._searches:
             if len(self._searches) >= MAX_SEARCHES or not may_start():

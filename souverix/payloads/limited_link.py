@@ -88,7 +88,7 @@ class LimitedLink:
 
     async def _save(self, wait_reason: str, min_bytes: int) -> None:
         """Saves the usage if the day or the wait reason has changed, or if it has grown by `min_bytes`."""
-        saved_usage, usage = (self._saved_usage, LinkUsage(self._budget.day, self._budget.used_bytes, wait_reason))
+        saved_usage, usage = self._saved_usage, LinkUsage(self._budget.day, self._budget.used_bytes, wait_reason)
         if usage[::2] != saved_usage[::2] or usage.carried_bytes >= saved_usage.carried_bytes + min_bytes:
             self._saved_usage = usage
             await run_disk_io(write_durably, self._file, json.dumps(usage._asdict()).encode())

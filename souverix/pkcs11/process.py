@@ -90,7 +90,7 @@ class ModuleProcess:
 
     def stop(self) -> None:
         """Kills the worker process, even if it is busy."""
-        worker, self._worker, self._request_time_s, self._receive_buffer = (self._worker, None, None, b"")
+        worker, self._worker, self._request_time_s, self._receive_buffer = self._worker, None, None, b""
         if worker is not None:
             process, channel = worker
             channel.close()
@@ -123,7 +123,7 @@ class ModuleProcess:
             if not (chunk := channel.recv(4096)):
                 raise ConnectionError("it exited unexpectedly")
             self._receive_buffer += chunk
-        response, self._receive_buffer, self._request_time_s = (json.loads(self._receive_buffer), b"", None)
+        response, self._receive_buffer, self._request_time_s = json.loads(self._receive_buffer), b"", None
         if "result" in response:
             return bytes.fromhex(response["result"])
         # Modules cache stale slots and sessions, so only a fresh process reliably detects a reconnected token.
@@ -170,7 +170,7 @@ def _read_pin(uri: KeyUri, ask_pin: AskPin | None) -> tuple[str, int]:
     if uri.pin_file:
         try:
             with Path(uri.pin_file).open("rb") as file:
-                file_stat, pin = (os.fstat(file.fileno()), file.readline(MAX_PIN_BYTES).rstrip(b"\r\n"))
+                file_stat, pin = os.fstat(file.fileno()), file.readline(MAX_PIN_BYTES).rstrip(b"\r\n")
         except OSError as error:
             raise KeyUnavailable(f"failed to read {uri.pin_file}: {error.strerror}") from None
         if file_stat.st_mode & (stat.S_IROTH | stat.S_IWOTH):

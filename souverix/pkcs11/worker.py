@@ -173,7 +173,7 @@ def _encode_key_pair(key: Any) -> tuple[Attributes, Attributes, Attributes]:
             Attribute.EXPONENT_2: numbers.dmq1,
             Attribute.COEFFICIENT: numbers.iqmp,
         }
-        return (common_attributes, {}, {name: _encode_unsigned(number) for name, number in private.items()})
+        return common_attributes, {}, {name: _encode_unsigned(number) for name, number in private.items()}
     if isinstance(key, ed25519.Ed25519PrivateKey):
         kind, curve = KeyType.EC_EDWARDS, "ed25519"
         point, value = key.public_key().public_bytes_raw(), key.private_bytes_raw()

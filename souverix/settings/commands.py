@@ -76,4 +76,4 @@ class DeferringGroup(StrictGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolves the subcommand in `args`, importing it if it is deferred."""
         name, command, remaining_args = super().resolve_command(ctx, args)
-        return (name, command.load() if isinstance(command, DeferredCommand) else command, remaining_args)
+        return name, command.load() if isinstance(command, DeferredCommand) else command, remaining_args

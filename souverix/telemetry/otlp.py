@@ -67,7 +67,7 @@ def new_exporters(settings: TelemetrySettings, directory: Path | None) -> tuple[
 
         span_transport = trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s)
         metric_transport = metric_exporter.OTLPMetricExporter(f"{url}/v1/metrics", timeout=timeout_s)
-        send_spans, send_metrics = (partial(_export_http, span_transport), partial(_export_http, metric_transport))
+        send_spans, send_metrics = partial(_export_http, span_transport), partial(_export_http, metric_transport)
 
     def create_buffer(signal: str, send: Callable[[bytes], None]) -> Buffer:
         max_bytes = int(settings.buffer_mib * 1024 * 1024 / 2)

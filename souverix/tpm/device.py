@@ -339,7 +339,7 @@ def _read_certificate(connection: Connection, index: int) -> bytes:
 def _read_nv_index(connection: Connection, index: int) -> bytes:
     """Returns the contents of an existing NV index, or b"" if it was never written."""
     public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).read_tpm2b())
-    _, attributes, _, size_bytes = (public.read_bytes(6), public.read_uint(4), public.read_tpm2b(), public.read_uint(2))
+    _, attributes, _, size_bytes = public.read_bytes(6), public.read_uint(4), public.read_tpm2b(), public.read_uint(2)
     if not attributes & _NV_WRITTEN:
         return b""
     limit_response = connection.get_capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)

@@ -123,7 +123,7 @@ class NodeKeys:
         if data[:32] != hashlib.sha256(data[32:]).digest():
             raise StructureError("the stored TPM keys are missing or corrupt")
         reader = Reader(data[32:])
-        path, fingerprints = (Path(os.fsdecode(reader.read_tpm2b())), reader.read_tpm2b().decode().split())
+        path, fingerprints = Path(os.fsdecode(reader.read_tpm2b())), reader.read_tpm2b().decode().split()
         tls_key, secrets_key, attestation_key = (
             TpmKey(
                 tpm or get_shared_tpm(path),

@@ -204,7 +204,7 @@ class Public:
 
 
 def _read_rsa_key(reader: Reader) -> rsa.RSAPublicKey:
-    bits, exponent, modulus = (reader.read_uint(2), reader.read_uint(4), int.from_bytes(reader.read_tpm2b()))
+    bits, exponent, modulus = reader.read_uint(2), reader.read_uint(4), int.from_bytes(reader.read_tpm2b())
     if (bits, modulus.bit_length(), modulus % 2) != (2048, 2048, 1) or exponent not in (0, 65537):
         raise StructureError("unsupported RSA key: expected 2048 bits and exponent 65537")
     return rsa.RSAPublicNumbers(65537, modulus).public_key()

@@ -354,4 +354,4 @@ def read_file_version(path: Path) -> object:
         file_stat = path.stat()
     except OSError:
         return None
-    return (file_stat.st_mtime_ns, file_stat.st_size, file_stat.st_ino)
+    return file_stat.st_mtime_ns, file_stat.st_size, file_stat.st_ino

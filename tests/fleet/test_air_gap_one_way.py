@@ -72,7 +72,7 @@ def test_releases_arrive_after_the_parent_has_pruned_its_log(sites: Sites, monke
 
     async def read_pruned(replica: Replica, *arguments: Any, **options: Any) -> list[Commit]:
         """Stands in for the pruning worker, which is a process."""
-        commits, domain = (await read_commits(replica, *arguments, **options), replica.config.controller.domain)
+        commits, domain = await read_commits(replica, *arguments, **options), replica.config.controller.domain
         finder = SupersededEventFinder(lambda stream: can_prune_stream(replica.state, domain, stream), lambda *_: True)
         for commit in reversed(commits):
             finder.scan(commit)

@@ -111,7 +111,7 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
 def test_key_recovered_after_a_mistaken_confirmation_is_not_wrapped_for_a_stolen_zone(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:
-    root, honest, stolen = (fleet.root, fleet.add_controller("honest"), fleet.add_controller("stolen"))
+    root, honest, stolen = fleet.root, fleet.add_controller("honest"), fleet.add_controller("stolen")
     set_password(root, "original", verb="create")
     fleet.advance(seconds=3)
     stolen_key, backup = domain_key(root), root.back_up()

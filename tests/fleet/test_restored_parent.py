@@ -135,7 +135,7 @@ def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(fle
 
 def test_bundle_sync_requests_a_newer_backup_and_succeeds_after_its_restore(fleet: Fleet) -> None:
     root = fleet.root
-    informed, uninformed = (fleet.add_air_gapped_controller("informed"), fleet.add_air_gapped_controller("uninformed"))
+    informed, uninformed = fleet.add_air_gapped_controller("informed"), fleet.add_air_gapped_controller("uninformed")
     early = root.back_up()
     root.change_key()
     late = root.back_up()

@@ -155,7 +155,7 @@ def test_stolen_region(fleet: Fleet) -> None:
     root = fleet.root
     root.ctl("set domain global --drift-correction correct")
     region = fleet.add_controller("region-1", level="regional")
-    zone, site = (fleet.add_controller("zone", region), fleet.add_air_gapped_controller("site-1", region))
+    zone, site = fleet.add_controller("zone", region), fleet.add_air_gapped_controller("site-1", region)
     region.send_bundle(site)
     fleet.use_local_admin(zone)
     offline = fleet.add_node("offline", zone)

@@ -102,7 +102,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(tmp_path
 
 @pytest.mark.usefixtures("etcd_binary")
 def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
-    plan, backup = (DomainPlan("global", kind="global", level="global", replicas=2), tmp_path / "backup.tar.age")
+    plan, backup = DomainPlan("global", kind="global", level="global", replicas=2), tmp_path / "backup.tar.age"
     with LocalFederation(tmp_path, [plan]) as federation:
         federation.start_all()
         with federation.clients("global") as leader:

@@ -38,7 +38,7 @@ def test_doctor_finds_no_problem_on_hosts_that_joined_by_dns_name(tmp_path: Path
         ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=federation.certificates.server_name("global"))
         join_zone(federation, create_token(ctl, "global", "--child=zone"))
         token = create_token(ctl, "zone", "--node=edge-1")
-        node, settings = ([sys.executable, "-m", "souverix.node.main"], f"--config={tmp_path / 'node.toml'}")
+        node, settings = [sys.executable, "-m", "souverix.node.main"], f"--config={tmp_path / 'node.toml'}"
         forked_programs.run([*node, "join", token, settings, f"--state-dir={tmp_path / 'node'}"]).check_returncode()
         federation.start_program("edge-1", [*node, "run", settings])
         wait_until(lambda: "LIVE" in ctl("get", "nodes").out, "the node at the root")

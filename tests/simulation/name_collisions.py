@@ -103,7 +103,7 @@ class NameCollisions:
         """Writes in both lanes of the controller's domains. Each value names the domain that it is meant for."""
         for domain in self._own_domains(controller, proposal.state):
             meant = _name_of(proposal.state, domain)
-            policy, report = (policy_pb2.PolicySpec(version=meant), node_pb2.ActualState(reported_version=meant))
+            policy, report = policy_pb2.PolicySpec(version=meant), node_pb2.ActualState(reported_version=meant)
             proposal.write(domain, POLICY, aspects.POLICY, policy, principal=PRINCIPAL)
             proposal.write(domain, "nodes/n0", ACTUAL_STATE, report, principal="node:n0")
 

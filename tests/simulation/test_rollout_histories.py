@@ -59,7 +59,7 @@ class RolloutScenario(Rollouts):
         Faults(fleet).heal()
         self.settle()
         self.users.correct_drift()
-        self.a, self.b, self.c = (self.users.add_node(A, CANARY), self.users.add_node(B), self.users.add_node(C))
+        self.a, self.b, self.c = self.users.add_node(A, CANARY), self.users.add_node(B), self.users.add_node(C)
         self.settle()
 
     def roll_out(self, policy: Policy, changes: Changes, **settings: Any) -> None:

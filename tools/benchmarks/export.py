@@ -146,7 +146,7 @@ class _Phases:
             loaded = self._read_usage().since(start)
             self._wait_until_exported(topic, f"after-{data_format}")
             drained = self._read_usage().since(start)
-            exporter_s, exporter_mib = (cpu_s(exporter) - exporter_start_s, resident_mib(exporter.pid))
+            exporter_s, exporter_mib = cpu_s(exporter) - exporter_start_s, resident_mib(exporter.pid)
         sizes = [len(record) for record in topic.read_all()]
         records = len(sizes) - len(snapshot_ms)
         self._measure_baseline()

@@ -74,7 +74,7 @@ def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeRecords]:
     kinds = [kind for kind, percentage in REPORTS.items() for _ in range(percentage)]
     for number in range(count):
         node = node_name(number)
-        which, since_s = (rng.randrange(DECLARATIONS), now_s - rng.randrange(_HOUR_S, _LONGEST_AGO_S))
+        which, since_s = rng.randrange(DECLARATIONS), now_s - rng.randrange(_HOUR_S, _LONGEST_AGO_S)
         bodies = {
             "placement": records_pb2.Placement(domain=node[:9], epoch=1),
             "existence": records_pb2.Existence(exists=True, time={"seconds": 1_700_000_000}),

@@ -88,7 +88,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
     def read(self, state_view: StateView, domain: str, subject: str) -> revocation_pb2.Revocation | None:
         """Returns a revocation with its concurrent values merged, or None if it does not exist."""
-        revocation, entry = (super().read(state_view, domain, subject), read_revocation(state_view, domain, subject))
+        revocation, entry = super().read(state_view, domain, subject), read_revocation(state_view, domain, subject)
         if revocation is None or entry is None:
             return None
         if entry.issued_before_s is not None:

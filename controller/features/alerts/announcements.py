@@ -84,7 +84,7 @@ class Announcements:
     def _find_changes(self, items: Iterable[QueueItem]) -> Iterator[tuple[WebhookEventType, str]]:
         groups = {(group.kind, group.domain): group for group in self.open_items.values() if group.examples}
         for item in items:
-            announced_item, group = (self.open_items.get(item.id), groups.get((item.kind.number, item.domain)))
+            announced_item, group = self.open_items.get(item.id), groups.get((item.kind.number, item.domain))
             if announced_item is not None:
                 if item.severity > announced_item.severity:
                     yield WebhookEventType.ESCALATED, item.id

@@ -207,7 +207,7 @@ class BackupSchedule:
 
     def _check_disk_space(self, size_bytes: int) -> None:
         """Raises `BackupFailed` unless `size_bytes` plus the reserve are free, or `OSError` if the check fails."""
-        needed_bytes, free_bytes = (size_bytes + RESERVED_BYTES, get_disk_space(self._directory).free_bytes)
+        needed_bytes, free_bytes = size_bytes + RESERVED_BYTES, get_disk_space(self._directory).free_bytes
         if free_bytes < needed_bytes:
             raise BackupFailed(
                 f"{self._directory} has {free_bytes // MIB} MiB free, but a backup and its test "

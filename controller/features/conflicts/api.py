@@ -226,7 +226,7 @@ def _build_conflict_domain_filter(replica: Replica, request: Any) -> Callable[[s
 
     Retired domains are excluded unless requested, because their conflicts cannot be resolved.
     """
-    is_domain_in_scope, retired_domains = (domain_filter(replica, request), replica.state.authority.retired)
+    is_domain_in_scope, retired_domains = domain_filter(replica, request), replica.state.authority.retired
     requested_domains = {request.domain, *retired_since(replica.state, request)}
     return lambda domain: is_domain_in_scope(domain) and (domain not in retired_domains or domain in requested_domains)
 

@@ -98,7 +98,7 @@ class DomainReader:
         baseline = self.baselines.get(domain)
         if baseline is not None:
             counts = resource.usual_node_counts
-            counts.drifting_node_count, counts.absent_node_count = (baseline.drifting, baseline.absent or 0)
+            counts.drifting_node_count, counts.absent_node_count = baseline.drifting, baseline.absent or 0
         return resource
 
     def require_summaries(self, request_field: str) -> DomainSummaries:
@@ -429,7 +429,7 @@ class DomainMethods(ServicePart):
 
         Raises `InvalidField` if the request has a node filter without the SUMMARY view.
         """
-        replica, is_visible = (self._replica, self._replica.authorizer.build_visibility_predicate(caller))
+        replica, is_visible = self._replica, self._replica.authorizer.build_visibility_predicate(caller)
         is_basic_view = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic_view and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "requires the SUMMARY view")

@@ -102,7 +102,7 @@ class JoinService(ServicePart):
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the controller's certificate chain and root certificates, which are public."""
-        credentials, bundle = (self._authenticator.credentials.current, self._authenticator.trust_bundle())
+        credentials, bundle = self._authenticator.credentials.current, self._authenticator.trust_bundle()
         return join_pb2.GetTrustAnchorsResponse(
             certificates=[to_der(cert) for cert in credentials.certificates if cert not in credentials.roots],
             roots=[to_der(cert) for cert in credentials.roots],

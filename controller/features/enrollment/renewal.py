@@ -227,7 +227,7 @@ def parse_csr_key(request: bytes) -> EllipticCurvePublicKey:
 
 def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -> None:
     """Raises `ClientRejected` unless the requester is the certificate's owner or a relay in the same domain."""
-    subject, requester_identity = (client.identity, requester.identity if requester is not None else None)
+    subject, requester_identity = client.identity, requester.identity if requester is not None else None
     is_relayed = requester_identity is not None and (requester_identity.kind, requester_identity.domain) == (
         Kind.RELAY,
         subject.domain,

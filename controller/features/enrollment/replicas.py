@@ -115,14 +115,14 @@ class ReplicaJoinHandler:
         """
         replica, journal = self._replica, self._replica.journal()
         record, is_retry = self._redeem(replica.state, request)
-        new_replica, etcd = (self._build_entry(request, record.spec.name), require_shared_etcd(replica))
+        new_replica, etcd = self._build_entry(request, record.spec.name), require_shared_etcd(replica)
         if self._slot is not None and time.monotonic() < self._slot.deadline_s:
             raise _busy_error("another replica is joining")
         slot = self._slot = _JoinSlot()
         try:
             files = {}
             if self._issuer.uses_pkcs11:
-                key, message = (self._issuer.current_ca().key, ORIGIN_LABEL + request.recipient_public_key)
+                key, message = self._issuer.current_ca().key, ORIGIN_LABEL + request.recipient_public_key
                 files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
             await self._check_can_join(etcd, new_replica, is_repeat=is_retry)
             # Register before redeeming the token, so that a used token without a registration implies that the replica

@@ -192,7 +192,7 @@ class TpmEnrollments(ServicePart):
         decision = TpmJoinEvaluator(state_view, context, applicant, now_ms).decide()
         record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
-            previous_record, queue = (self._read_stored_record(state_view, record), select_queue(record))
+            previous_record, queue = self._read_stored_record(state_view, record), select_queue(record)
             is_already_queued = (
                 previous_record
                 and evaluate_stage(previous_record, now_ms) is EnrollmentStage.PENDING
@@ -303,7 +303,7 @@ def _write_tpm_binding(
     context: WriteContext, decision: TpmJoinDecision, binding: tpm_pb2.TpmBinding, applicant: TpmApplicant
 ) -> None:
     """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
-    proposal, domain, subject = (context.proposal, decision.domain, f"nodes/{decision.record.tpm.node}")
+    proposal, domain, subject = context.proposal, decision.domain, f"nodes/{decision.record.tpm.node}"
     if not exists(proposal, domain, subject):
         draft_enrolled_node(proposal, context.principal, domain, decision.record.tpm.node, decision.node_spec)
     elif not applicant.has_disk_key:

@@ -207,7 +207,7 @@ class MoveService(ServicePart):
 
         Raises `NotFound` or `InvalidField` if the move is invalid.
         """
-        table, is_visible = (self._state.authority, self._replica.authorizer.build_visibility_predicate(caller))
+        table, is_visible = self._state.authority, self._replica.authorizer.build_visibility_predicate(caller)
         for domain in (move.source, move.parent):
             if not (is_known_domain(self._state, domain) and is_visible(domain)):
                 raise NotFound(

@@ -112,7 +112,7 @@ class SuccessorSwitch:
         offer = move.offer
         move_record = PastMove(move.source, move.successor, controller, offer.controller, [*offer.addresses])
         if self._issuer is not None and replica.credentials is not None:
-            credentials, source_ca, now = (replica.credentials.current, self._issuer.current_ca(), self._issuer.now())
+            credentials, source_ca, now = replica.credentials.current, self._issuer.current_ca(), self._issuer.now()
             ca, key = open_successor_ca(source_ca, credentials, move, now), new_tls_key()
             store, shared_keys = KeyStore(data_dir / STAGING_DIRECTORY), replica.keys.store.shared
             new_keys = shared_keys.with_changes(replica.signer.current, {CA_ENTRY: ca_to_pem(ca)})
@@ -135,7 +135,7 @@ def complete_switch(config: ControllerConfig) -> ControllerConfig:
     staging_dir = data_dir / STAGING_DIRECTORY
     if not (moves := read_moves(staging_dir)):
         return config
-    former_dir, keys_dir = (data_dir / FORMER_DIRECTORY / moves[-1].source, KeyStore(data_dir).directory)
+    former_dir, keys_dir = data_dir / FORMER_DIRECTORY / moves[-1].source, KeyStore(data_dir).directory
     _move_files([path for name in LOG_FILES for path in data_dir.glob(name)], former_dir)
     _move_files(list((staging_dir / keys_dir.name).glob("*")), keys_dir)
     _move_files([staging_dir / FILE_NAME], data_dir)

@@ -96,7 +96,7 @@ def _find_override(
     if not (paths or keys):
         paths = [()]
     # Use sets, because both documents can have thousands of keys.
-    leaves, prefixes = (set(paths), {path[:length] for path in paths for length in range(len(path) + 1)})
+    leaves, prefixes = set(paths), {path[:length] for path in paths for length in range(len(path) + 1)}
     other_contribution: Contribution
     for other_contribution in reversed(higher_precedence):
         if other_contribution.source != contribution.source and any(

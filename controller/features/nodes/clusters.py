@@ -52,7 +52,7 @@ async def find_cluster_members(
     replica: Replica, clusters: Iterable[str], is_visible: DomainVisibility
 ) -> ClusterMembers:
     """Returns the current members of `clusters`, omitting edges and nodes that are not visible to the caller."""
-    columns, edges, is_visible = (replica.nodes.columns, replica.nodes.graph.edges(), cache(is_visible))
+    columns, edges, is_visible = replica.nodes.columns, replica.nodes.graph.edges(), cache(is_visible)
     members, pending_domains = ClusterMembers(columns), list(clusters)
     while pending_domains:
         for count, edge in enumerate(edges.memberships(pending_domains.pop()), 1):

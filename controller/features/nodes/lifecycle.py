@@ -44,7 +44,7 @@ class NodeLifecycle(ServicePart):
         transition = LifecycleTrigger(request.transition)
 
         def decide(context: WriteContext, location: LocatedNode) -> None:
-            proposal, domain, subject = (context.proposal, location.placement.domain, location.subject)
+            proposal, domain, subject = context.proposal, location.placement.domain, location.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             inventory = INVENTORY.read(proposal, domain, subject) or INVENTORY.message()

@@ -479,7 +479,7 @@ class _NodeView:
             if any(map(self._query.covers_domain, self._state.domains_of_subject.get(subject, ()))):
                 yield subject
         # A node also shows its domain's authority, and the data that a downstream domain withholds.
-        own_domain, is_within = (self._replica.config.controller.domain, self._state.authority.is_within)
+        own_domain, is_within = self._replica.config.controller.domain, self._state.authority.is_within
         roots = {
             key.domain
             for key in applied.select_keys(AUTHORITY, DOMAIN_SPEC)

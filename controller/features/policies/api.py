@@ -250,7 +250,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         access = self._authorize_plan(request, caller, owners)
         supply_view = await assume_artifacts(state, self._get_verifier(), artifacts) if artifacts else state
         await nodes.catch_up()
-        freshness, subtree = (get_current_freshness(self._replica), state.authority.list_subtree(domain))
+        freshness, subtree = get_current_freshness(self._replica), state.authority.list_subtree(domain)
         history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
         edited_policy = PolicyAtRevision(domain, history.policy, request.spec) if request.HasField("spec") else None

@@ -117,9 +117,9 @@ def _get_revision_state(
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
         return policy_pb2.REVISION_STATE_STABLE, reason
     if revision is not history.current:
-        return (policy_pb2.REVISION_STATE_SUPERSEDED, "lost to a concurrent edit" if revision.is_loser else "")
+        return policy_pb2.REVISION_STATE_SUPERSEDED, "lost to a concurrent edit" if revision.is_loser else ""
     reason = _stop_reason(revision) if revision.is_paused else why_release_changed(state_view, revision)
-    return (policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING, reason)
+    return policy_pb2.REVISION_STATE_PAUSED if reason else policy_pb2.REVISION_STATE_PROGRESSING, reason
 
 
 def _stop_reason(revision: Revision) -> str:

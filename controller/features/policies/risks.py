@@ -35,8 +35,8 @@ class NodeUpdate:
         previous_supply_policy: SupplyPolicyEvaluator | None = None,
         redelivered: Collection[str] = (),
     ) -> None:
-        self._node, self._can_read, self._supply_policy = (node, can_read, node.assignments.supply_policy)
-        self._previously_declared, self._declared = (before.desired.components, after.desired.components)
+        self._node, self._can_read, self._supply_policy = node, can_read, node.assignments.supply_policy
+        self._previously_declared, self._declared = before.desired.components, after.desired.components
         self._before = render(before, node.report.actual, previous_supply_policy or self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
         self._changed_names = sorted(
@@ -104,7 +104,7 @@ class NodeUpdate:
             yield f"{no_rollback}: no policy or override declares that version"
 
     def _iter_configuration_warnings(self, name: str) -> Iterator[str]:
-        state, previous_component = (self._node.report.get_component_state(name), self._before.components.get(name))
+        state, previous_component = self._node.report.get_component_state(name), self._before.components.get(name)
         if previous_component and previous_component.HasField("configuration"):
             old_config = previous_component.configuration
         else:

@@ -204,7 +204,7 @@ class ContentReplicator:
         with suppress(CaUnavailable, TrustError):  # The certificate renewer reports these errors.
             chain = self._issuer.current_ca().certificates
             if chain != current_credentials.ca_chain:
-                key, roots = (new_tls_key(), tuple(dict.fromkeys((*current_credentials.roots, chain[-1]))))
+                key, roots = new_tls_key(), tuple(dict.fromkeys((*current_credentials.roots, chain[-1])))
                 certificates = await self._issuer.sign(self._issuer.issue_own, key.public_key())
                 return Credentials(key, certificates, roots)
         return current_credentials

@@ -148,7 +148,7 @@ def _describe_pending_nodes(replica: Replica, domain_rollout: DomainRollout) -> 
         return "this controller is still comparing the nodes with their policies"
     columns = replica.nodes.columns
     rows = np.flatnonzero(columns.in_domains(set(replica.state.authority.list_subtree(domain_rollout.domain))))
-    codes, statuses = (columns.column("policy_statuses", rows), columns.values["policy_statuses"].values)
+    codes, statuses = columns.column("policy_statuses", rows), columns.values["policy_statuses"].values
     pending_codes = [
         code
         for code in np.unique(codes).tolist()

@@ -140,7 +140,7 @@ class ReleasePrefetcher:
         rows = [row for subject in changed_nodes if (row := ids.find_row(subject.partition("/")[2])) is not None]
         for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
-        releases_by_node, contents = (defaultdict(bytes, self._withheld), set(self._withheld.values()))
+        releases_by_node, contents = defaultdict(bytes, self._withheld), set(self._withheld.values())
         for domain_rollout in list(self._plans):
             if (plan := self._get_plan(domain_rollout)) is None:
                 continue
@@ -198,7 +198,7 @@ class ReleasePrefetcher:
         codes = plan.codes = np.concatenate([plan.codes, new_row_codes])
         rows, is_recipient = selection.rows, selection.flag_mask("changes")
         if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
-            assignments, desired = (Assignments(self._state, rollout.domain_rollout.domain), DesiredStates(self._state))
+            assignments, desired = Assignments(self._state, rollout.domain_rollout.domain), DesiredStates(self._state)
             for row in unevaluated_rows.tolist():
                 node = assignments.read_node(f"nodes/{(node_id := columns.ids.get_id(row))}")
                 if not node.report.actual.ByteSize():

@@ -281,7 +281,7 @@ class RolloutReconciler(Reconciler[DomainRollout | str]):
         node = find_node(self.state, subject)
         if node is None or not self._engine.roles.tracks_steps(domain := node.placement.domain):
             return None
-        assignments, has_recent_heartbeat = (self._assignments_in(domain), partial(self._has_recent_heartbeat, subject))
+        assignments, has_recent_heartbeat = self._assignments_in(domain), partial(self._has_recent_heartbeat, subject)
         find_nodes = self.replica.nodes.groups.find_known_nodes
         record, is_changed, deadline_ms = advance_steps(
             self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, find_nodes, assignments

@@ -76,7 +76,7 @@ class RolloutReports(ServicePart):
         state, page = self._state, parse_page(request)
         domain_rollout = await resolve_readable_rollout(self._replica, request, caller)
         await self._replica.nodes.catch_up()
-        freshness, reply = (get_current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse())
+        freshness, reply = get_current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse()
         status = await require_rollout_status(self._replica, domain_rollout)
         if not status.HasField("strategy"):
             return reply
@@ -329,7 +329,7 @@ class _DomainReport(NamedTuple):
             wave=int(selection.waves[index]) + 1,
             state=state,
         )
-        columns, node_class = (selection.snapshot.columns, selection.classes[selection.class_indexes[index]])
+        columns, node_class = selection.snapshot.columns, selection.classes[selection.class_indexes[index]]
         policy_statuses = columns.values["policy_statuses"].values[
             columns.column("policy_statuses")[selection.rows[index]]
         ]

@@ -81,7 +81,7 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     status.state, status.reason = _get_current_state(rollout, owner_record)
     if (users := rollout.stopped_by) and status.state in AWAITING_USER:
         status.reason = f"{status.reason} ({users})" if status.reason else users
-    status.awaits_approval, status.complete = (bool(approval_blocker), not (approval_blocker or rollout.is_staged))
+    status.awaits_approval, status.complete = bool(approval_blocker), not (approval_blocker or rollout.is_staged)
     if status.HasField("strategy"):
         status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
     if rollout.is_staged and rollout.matches_record(owner_record):
@@ -114,7 +114,7 @@ def _get_current_state(rollout: Rollout, owner_record: DomainRolloutRecord) -> t
         return owner_record.state, owner_record.reason
     state, reason = derive_state(RolloutConditions(rollout, is_complete=not rollout.is_staged))
     if state in AWAITING_USER:
-        return (state, owner_record.reason if is_record_current and owner_record.state == state else reason)
+        return state, owner_record.reason if is_record_current and owner_record.state == state else reason
     if not rollout.is_staged:
         return state, reason
     is_resumed = owner_record.state == rollout_pb2.ROLLOUT_STATE_PAUSED and owner_record.epoch != rollout.epoch

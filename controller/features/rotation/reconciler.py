@@ -222,7 +222,7 @@ class RotationReconciler(Reconciler[str]):
 
     async def _sign_child(self, issuer: Issuer, domain: str) -> ReconcileResult:
         """Signs a child's new or orphaned CA, or re-signs its existing CAs after the local CA's key has changed."""
-        trust, own_trust = (read_domain_trust(self.state, domain), read_domain_trust(self.state, self._domain))
+        trust, own_trust = read_domain_trust(self.state, domain), read_domain_trust(self.state, self._domain)
         ca = issuer.current_ca()
         if trust is None or not trust.certificates or self.replica.is_recovering:
             return None

@@ -233,18 +233,18 @@ class StragglerSearch:
         """Returns whether a lagging node will catch up automatically, and the advice to show to the operator."""
         rotation, is_connected = requirements.trust.rotation, self._links.get(node) is not None
         if not chain.HasField("held"):
-            return (MANUAL, "the agent does not manage its certificate; replace the certificate files manually")
+            return MANUAL, "the agent does not manage its certificate; replace the certificate files manually"
         if requirements.is_compromised and rotation.replaces_root:
-            return (MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` on the node")
+            return MANUAL, "after the switch, run `souverix-node recover --root-fingerprint` on the node"
         if self._issuer is None and not rotation.replaces_root:
             return MANUAL, "issue a new certificate: souverixctl pki issue --replace"
         compromised_ms = requirements.compromise_time_ms(chain.issuer_key)
         if compromised_ms is not None and not is_pinned_before(self._state, domain, node, compromised_ms):
-            return (MANUAL, "its key was pinned after the compromise, so the node must be re-enrolled")
+            return MANUAL, "its key was pinned after the compromise, so the node must be re-enrolled"
         if is_connected:
             return WAITING, "the node is connected and will update automatically"
         if not self._replica.config.listen.enrollment_address:
-            return (MANUAL, "the node is offline and cannot catch up unless listen.enrollment_address is set")
+            return MANUAL, "the node is offline and cannot catch up unless listen.enrollment_address is set"
         return OFFLINE, "the node will catch up when it reconnects"
 
     def _is_stranded(self, requirements: PhaseRequirements, node: str, der: bytes) -> bool:

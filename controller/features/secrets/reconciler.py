@@ -115,7 +115,7 @@ class SecretKeyReconciler(Reconciler[str]):
         tree, recipient = self.state.authority, get_current_secret_key(self.state, domain)
         if recipient is None:
             return None
-        path, own_domains = (tree.get_path(domain) or (), tree.find_domains_represented_by(self.controller_id))
+        path, own_domains = tree.get_path(domain) or (), tree.find_domains_represented_by(self.controller_id)
         for name in (
             name for ancestor in path if ancestor in own_domains for name in get_key_names(self.state, ancestor)
         ):

@@ -84,7 +84,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if state_view is not self._state:
             return ReleaseIndex(state_view)
         if self._index_key != (state_view, self._state.next_offset):
-            self._index_key, self._index = ((state_view, self._state.next_offset), ReleaseIndex(state_view))
+            self._index_key, self._index = (state_view, self._state.next_offset), ReleaseIndex(state_view)
         return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:

@@ -95,7 +95,7 @@ class ArtifactEvaluation:
         self.expiry_times_ms.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
 
     def _add_proof(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
-        requirements, previous_proof = (proof.requirements, self.proofs.get(position, EvidenceProof()))
+        requirements, previous_proof = proof.requirements, self.proofs.get(position, EvidenceProof())
         if not proof.is_summary and self.platform_sbom(release_contents(self.spec)[position]) != subject.sbom:
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
         level = max(previous_proof.level, proof.level)

@@ -314,7 +314,7 @@ class AssignedNode:
 
     def differing_components(self, policy: str, revision: str) -> set[str]:
         """Returns the components that would be delivered with a different spec under another revision."""
-        old_specs, new_specs = (self.rendered.components, self.render_with(policy, revision).components)
+        old_specs, new_specs = self.rendered.components, self.render_with(policy, revision).components
         return {name for name, spec in new_specs.items() if old_specs.get(name) != spec}
 
     def find_components_to_update(
@@ -488,7 +488,7 @@ class AssignedNode:
     ) -> NodePolicyStatus:
         """Builds the node's rollout status for one staged policy."""
         history, pinned_id = self.assignments.histories[policy], self.pinned_revision(policy)
-        pinned_revision, target = (self.assignments.revision(policy, pinned_id), id_or_empty(history.target))
+        pinned_revision, target = self.assignments.revision(policy, pinned_id), id_or_empty(history.target)
         status = NodePolicyStatus(pinned=pinned_id, target=target, holds_target=self.holds_target(policy))
         if not status.holds_target:
             status.changes = bool(self.find_components_to_update(policy, target))

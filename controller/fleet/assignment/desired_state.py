@@ -336,7 +336,7 @@ class DesiredStates:
         for name, spec in node.rendered.components.items():
             if name in names and name not in withdrawn_names:
                 resolved_component = config.components[name]
-                resolved_component.target_version, resolved_component.updater = (spec.target_version, spec.updater)
+                resolved_component.target_version, resolved_component.updater = spec.target_version, spec.updater
                 # The guard's changes to a spec depend on the node's report, and must not look like an edit.
                 resolved_component.spec_digest = compute_spec_digest(node.effective.desired.components[name])
                 if spec.HasField("configuration"):

@@ -84,7 +84,7 @@ def restrict_to_permit(node: AssignedNode, config: action_pb2.ResolvedConfig) ->
     names = set(config.components) - _find_step_components(node)
     if not names:
         return {}
-    differing_names, failed_names = (_find_differing_components(node, names), _find_failed_components(node))
+    differing_names, failed_names = _find_differing_components(node, names), _find_failed_components(node)
     unapplied_names, changes = node.unapplied_components(), {}
     spec = NODE_SPEC.read(node.state_view, node.domain, node.subject) or node_pb2.NodeSpec()
     # Templates can read the labels, so they are part of the target.

@@ -71,7 +71,7 @@ def start_step(
         last_step.local_retries = history.local_retries
         if in_flight and node.expected_components(node.rendered, in_flight):
             # The update in progress has the same spec, so its result applies to the new revision.
-            last_step.revision, last_step.wave, last_step.is_wave_by_id = (revision, wave, is_wave_by_id)
+            last_step.revision, last_step.wave, last_step.is_wave_by_id = revision, wave, is_wave_by_id
         return StartResult.PINNED
     has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
@@ -188,7 +188,7 @@ def _record_health(node: AssignedNode, policy: str, components: Sequence[StepCom
     for component in components:
         state = node.report.get_component_state(component.name)
         if previous := previous_components.get(component.name):
-            component.known_health, component.had_failed = (previous.known_health, previous.had_failed)
+            component.known_health, component.had_failed = previous.known_health, previous.had_failed
             continue
         has_rejected_spec = has_rolled_back(state) and not node.report.matches_all(
             node.expected_components(node.rendered, [component.name])

@@ -323,7 +323,7 @@ class _StepTracker:
     ) -> StepObservation | None:
         """Evaluates a step against the node's latest report, and schedules the next evaluation."""
         report, now_ms = self._report, self._now_ms
-        limits, has_content_mismatch = (get_limits(step, self._node.assignments), self._has_content_mismatch(step))
+        limits, has_content_mismatch = get_limits(step, self._node.assignments), self._has_content_mismatch(step)
         if link.HasField("sync_interval"):
             # Allow for two scheduled connections: one to deliver the update, and one to confirm that the node is
             # healthy.

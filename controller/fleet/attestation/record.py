@@ -240,7 +240,7 @@ def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, 
         return ()
     tpm = entry.tpm
     boot_counters = tpm.counters.reset_count, tpm.counters.restart_count
-    return (boot_counters, tpm.boot, tpm.kernel_artifact, list(tpm.uncovered_parts), tpm.counter_regression)
+    return boot_counters, tpm.boot, tpm.kernel_artifact, list(tpm.uncovered_parts), tpm.counter_regression
 
 
 def _fill_statement(entry: attestation_pb2.NodeAttestation, measurements: Measurements, now_ms: int) -> None:

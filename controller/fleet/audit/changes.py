@@ -122,7 +122,7 @@ def _diff_scalar_lists(format_value: Callable[[Any], str], path: str, old: Any, 
     """
     old_items, new_items = (values and list(map(format_value, values)) for values in (old, new))
     if max(len(", ".join(values or ())) for values in (old_items, new_items)) > MAX_VALUE_CHARS:
-        added, removed = (Counter(new_items) - Counter(old_items), Counter(old_items) - Counter(new_items))
+        added, removed = Counter(new_items) - Counter(old_items), Counter(old_items) - Counter(new_items)
         for line in _wrap_items(added.elements()):
             yield from _diff_scalars(str, path, None, line)
         for line in _wrap_items(removed.elements()):

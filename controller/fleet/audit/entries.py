@@ -145,7 +145,7 @@ def _write_domain_entries(
     """Adds one audit entry per domain, or a single entry in the controller's domain if the total would be too large."""
     mark, max_size = proposal.mark(), proposal.size + MAX_ENTRIES_BYTES
     for domain, domain_subjects in by_domain.items():
-        entry, remaining_chars = (_copy(record) if len(by_domain) > 1 else record, MAX_ENTRY_CHARS // len(by_domain))
+        entry, remaining_chars = _copy(record) if len(by_domain) > 1 else record, MAX_ENTRY_CHARS // len(by_domain)
         for location, old_values in domain_subjects.items():
             is_entry_resource = location[1] == entry.resource or audit_resource_name(*location) == canonical_name(
                 entry.resource

@@ -247,7 +247,7 @@ def _evaluate_contact(
         if now_s < next_sync.overdue_s:
             return None, ""
         interval, overdue_s = format_exact_duration(next_sync.interval_s), now_s - next_sync.due_s
-        return (PeerEvidence.OVERDUE, f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})")
+        return PeerEvidence.OVERDUE, f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})"
     if contact.stall and link.state is not PeerLinkState.DOWN:
         return PeerEvidence.STALLED, contact.stall
     detail = f"no sync session for {disconnected_s:.1f} s, limit {timeout_s:g} s"

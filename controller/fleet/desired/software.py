@@ -102,7 +102,7 @@ def may_change_versions(old_policies: Sequence[PolicyAtRevision], new_policies: 
     No nodes are read. Removing all versions from the lowest-precedence policy is safe, because that exposes no other
     version.
     """
-    old_software, new_software = (_collect_policy_software(old_policies), _collect_policy_software(new_policies))
+    old_software, new_software = _collect_policy_software(old_policies), _collect_policy_software(new_policies)
     lowest_precedence = next((entry for entry in old_software if not entry.enforced), None)
     if (
         lowest_precedence is None

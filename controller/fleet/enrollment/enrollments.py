@@ -396,7 +396,7 @@ class EnrollmentIndex:
             expiries = self._token_expiries.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
-            is_active, expire_time = (record.stage == int(EnrollmentStage.PENDING), record.expire_time)
+            is_active, expire_time = record.stage == int(EnrollmentStage.PENDING), record.expire_time
             if previous_queue := self._queues.pop(key, None):
                 self._pending_expiries[key.domain, previous_queue].pop(key.subject, None)
             if not is_active:

@@ -122,7 +122,7 @@ class TpmJoinEvaluator:
     """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
     def __init__(self, state_view: StateView, context: TpmJoinContext, applicant: TpmApplicant, now_ms: int) -> None:
-        self._state_view, self._context, self._applicant, self._now_ms = (state_view, context, applicant, now_ms)
+        self._state_view, self._context, self._applicant, self._now_ms = state_view, context, applicant, now_ms
         self._allowlist_entries = {
             key: entry for key in applicant.manufacturers if (entry := find_listing(state_view, context.domain, key))
         }

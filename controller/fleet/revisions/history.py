@@ -634,7 +634,7 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)
     winner, *losing_indexes = sorted(indexes, key=lambda index: index.spec_digest != digest)
-    ordered_ids, losing_ids = (list(winner.revisions), {loser for index in indexes for loser in index.losers})
+    ordered_ids, losing_ids = list(winner.revisions), {loser for index in indexes for loser in index.losers}
     for losing_index in losing_indexes:
         ids = list(losing_index.revisions)
         common_index = next((offset for offset, revision_id in enumerate(ids) if revision_id in ordered_ids), len(ids))

@@ -51,7 +51,7 @@ class Hold(NamedTuple):
         """Returns the stop as it applies to a later revision."""
         pause = RolloutStop()
         pause.CopyFrom(self.stop)
-        pause.abort, pause.reason = (False, f"{self.describe()}, and this revision retains its change")
+        pause.abort, pause.reason = False, f"{self.describe()}, and this revision retains its change"
         return pause
 
 

@@ -64,7 +64,7 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
     write = state_view.winner(Key(owner, subject, JOB))
     if write is None or not exists(state_view, owner, subject):
         return None
-    spec, create_ms = (write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds())
+    spec, create_ms = write.body(), EXISTENCE.require(state_view, owner, subject).time.ToMilliseconds()
     digest = hashlib.sha256(b"%d %b" % (create_ms, serialize_canonical(spec)))
     rollout = RolloutId(owner, subject.partition("/")[2], JOB_UID_PREFIX + digest.hexdigest()[:32])
     decisions = read_decisions(state_view, rollout, domain)

@@ -105,7 +105,7 @@ def verify_component(
     match, reason, _ = compare_content(supply_policy, domain, installed)
     if match is ContentMatch.SAME:
         return COMPONENT_VERDICT_VERIFIED, ""
-    return (COMPONENT_VERDICT_UNVERIFIED if match is ContentMatch.OTHER else COMPONENT_VERDICT_UNKNOWN, reason)
+    return COMPONENT_VERDICT_UNVERIFIED if match is ContentMatch.OTHER else COMPONENT_VERDICT_UNKNOWN, reason
 
 
 def has_content_mismatch(

@@ -200,7 +200,7 @@ class SupplyPolicyEvaluator:
         for coverage, artifact in ranked_artifacts[:1]:
             if component or version != artifact.claim.version:
                 verdict = ARTIFACT_VERDICT.read(self.state_view, artifact.claim.domain, artifact.subject)
-                return (coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict())
+                return coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict()
         return None
 
     def release_artifacts(self, domain: str, version: str, component: str) -> list[DeclaredArtifact]:
@@ -229,7 +229,7 @@ class SupplyPolicyEvaluator:
             if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
                 verdict = ARTIFACT_VERDICT.read(self.state_view, artifact.claim.domain, artifact.subject)
                 valid_verdict = verdict if verdict and coverage.is_verified else None
-                return (artifact.name, artifact.write.body(), valid_verdict or artifact_pb2.ArtifactVerdict())
+                return artifact.name, artifact.write.body(), valid_verdict or artifact_pb2.ArtifactVerdict()
         return None
 
     def _rank_artifacts(self, domain: str, version: str, component: str) -> list[tuple[Coverage, DeclaredArtifact]]:

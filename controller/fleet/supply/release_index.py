@@ -199,7 +199,7 @@ class ReleaseIndex:
             for subject in list_subjects(self._state_view, domain, "artifacts"):
                 if (write := self._state_view.winner(Key(domain, subject, ARTIFACT))) is not None:
                     kind, *identity = _decode_artifact_identity(write.raw)
-                    claim, is_present = (VersionClaim(domain, *identity), exists(self._state_view, domain, subject))
+                    claim, is_present = VersionClaim(domain, *identity), exists(self._state_view, domain, subject)
                     artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
                     for alias in _get_version_aliases(claim):
                         by_version.setdefault(alias, []).append(artifact)

@@ -201,12 +201,12 @@ class DriftAnalyzer:
 
     def compute_drift(self, located_node: LocatedNode) -> NodeDrift:
         """Computes a node's drift."""
-        state_view, domain, subject = (self._state_view, located_node.placement.domain, located_node.subject)
+        state_view, domain, subject = self._state_view, located_node.placement.domain, located_node.subject
         node = self.assignments(domain).read_node(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
         spec = NODE_SPEC.read(state_view, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report, rules = (find_latest_report(state_view, domain, subject), _comparison_rules(desired.policies))
+        report, rules = find_latest_report(state_view, domain, subject), _comparison_rules(desired.policies)
         compare = partial(
             ComponentComparison,
             actual=actual,

@@ -238,7 +238,7 @@ class RelayStream:
 
     async def _serve(self, index: int, stream: _NodeStream) -> None:
         """Runs an agent session over a node's substream."""
-        peer, on_open = (f"{self.peer} relay:{self.relay}", partial(self._heartbeats.attach_link, index))
+        peer, on_open = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.attach_link, index)
         session = AgentSession(self._link_manager, stream, peer, self.relay, on_open)
         try:
             async for response in session.frames():

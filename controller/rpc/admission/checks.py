@@ -32,7 +32,7 @@ _OUT_OF_SERVICE: Final = (
 
 def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
     """Prevents callers from granting or revoking roles beyond their own. Raises `AccessDenied` or `InvalidWrite`."""
-    domain, specs = (change.key.domain, [value for value in (change.old, change.new) if value is not None])
+    domain, specs = change.key.domain, [value for value in (change.old, change.new) if value is not None]
     root_domain = find_root_domain(change.after.state, change.after.identity.domain)
     if domain != root_domain and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
@@ -127,7 +127,7 @@ def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:
     if change.old is None:
         return
     domain, subject, _ = change.key
-    old, old_stage, new_stage = (change.old, get_lifecycle_stage(change.old), get_lifecycle_stage(change.new))
+    old, old_stage, new_stage = change.old, get_lifecycle_stage(change.old), get_lifecycle_stage(change.new)
     reachable_stages = {
         old_stage,
         *(TRANSITIONS[old_stage, transition].to for transition in allowed_transitions(old_stage)),
@@ -147,7 +147,7 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
     The caller must be a domain-admin of the parent, the write cannot be made autonomously, and only an empty domain can
     be deleted. Raises `AccessDenied`, `AuthorityError`, `NotFound` or `WrongState`.
     """
-    domain, parent = (change.key.domain, (change.old if change.old and not change.new else change.new_value).parent)
+    domain, parent = change.key.domain, (change.old if change.old and not change.new else change.new_value).parent
     if is_known_domain(change.before, domain) == is_known_domain(change.after, domain):
         return
     check_domain(change.after, parent)

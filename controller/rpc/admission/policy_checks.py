@@ -238,7 +238,7 @@ def _get_policy_effects(
         effects.add((policy.name, "applies"))
         if node.matches(policy.spec) or not _may_be_shadowed(state_view, policy, domain):
             effects.add((policy.name, "cannot be replaced"))
-    supply_policy, versions = (SupplyPolicyEvaluator(state_view, 0), get_declared_versions(effective.desired))
+    supply_policy, versions = SupplyPolicyEvaluator(state_view, 0), get_declared_versions(effective.desired)
     for field, values in effective.contributions.items():
         if not supply_policy.admits(domain, versions.get(field, ""), field.component):
             continue  # The guard withholds the version, so the policy does not have this effect.

@@ -195,7 +195,7 @@ class AdmissionChecker:
         for key in dict.fromkeys(_iter_changed_keys(proposal, state_before)):
             rule = RULES[key.aspect]
             self._require_role(rule.role, key, proposal)
-            old, new = (_read_live_value(state_before, key, rule), _read_live_value(proposal, key, rule))
+            old, new = _read_live_value(state_before, key, rule), _read_live_value(proposal, key, rule)
             if old is None and new is None:
                 check_autonomy(context, rule.permissions, key.domain)
                 continue

@@ -379,7 +379,7 @@ class BundleImporter:
                 raise _build_batch_error(BatchStatus.ROLLBACK, peer, unresolved[0])
             self._is_incomplete = fork_detector.is_incomplete
             self._resend_after = fork_detector.resend_after
-            self._rejected_forks, self._skipped_streams = (fork_detector.rejected, fork_detector.skipped)
+            self._rejected_forks, self._skipped_streams = fork_detector.rejected, fork_detector.skipped
         gaps = (
             gap
             for gap in checker.missing.values()

@@ -77,7 +77,7 @@ async def find_required_content(
     domains = list(state.authority.list_subtree(root_domain))
     requirements, platforms = set[_ReleaseRequirement](), defaultdict[str, set[_NodePlatform]](set)
     for domain in domains:
-        inherited_policies, domain_platforms = (get_policies_on_path(state, domain), set[_NodePlatform]())
+        inherited_policies, domain_platforms = get_policies_on_path(state, domain), set[_NodePlatform]()
         changing_components = {
             field.component
             for target in _iter_target_revisions(state, domain)

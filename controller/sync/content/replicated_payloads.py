@@ -73,7 +73,7 @@ class ReplicatedPayloads(DeltaPayloads):
     async def copy(self, item: Item, source: Source) -> None:
         """Applies an upload or deletion from another replica, unless a newer change supersedes it."""
         async with self._copy_lock:
-            digest, last_change = (item.digest, await run_disk_io(self._read_last_change, item.digest))
+            digest, last_change = item.digest, await run_disk_io(self._read_last_change, item.digest)
             is_later = item.change_ms > last_change.change_ms
             if not is_later and CONTENT_KIND_DELETED in (item.kind, last_change.kind):
                 return

@@ -75,7 +75,7 @@ async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbo
     Returns b"" if the chunks are invalid or do not match the SBOM's digest.
     """
     state, upload_owners = replica.state, blobs.owners.uploaded
-    own_domain, readers = (replica.config.controller.domain, state.authority.list_subtree(sbom.domain))
+    own_domain, readers = replica.config.controller.domain, state.authority.list_subtree(sbom.domain)
     owners = await upload_owners.find_owning_domains(sbom.digest)
     # Content without an owner was not uploaded, so it can only be a blob that a node reported.
     is_uploaded = bool(owners) and can_access_content(state, own_domain, readers, sbom.digest, owners)

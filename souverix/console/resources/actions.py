@@ -40,7 +40,7 @@ _ARGUMENTS: dict[str, tuple[str, list[Field]]] = {
 
 
 async def _load_access_preview(client: AsyncClient, outcome: FormOutcome) -> dict[str, Any]:
-    reply, is_revocation = (outcome.reply, isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest))
+    reply, is_revocation = outcome.reply, isinstance(outcome.request, access_pb2.DeleteRoleBindingRequest)
     if is_revocation:
         reply = await client.call(access_pb2.GetRoleBindingRequest(name=outcome.request.name))
     return {"spec": reply.binding.spec, "domain": reply.binding.domain, "is_revocation": is_revocation}

@@ -149,7 +149,7 @@ async def _fetch_listing(
 
         def relevance(resource: Any) -> tuple[bool, bool, int]:
             has_conflict = bool(getattr(resource, "conflicted_aspects", ()))
-            return (has_conflict, resource.domain == domain, getattr(resource, time_field).ToNanoseconds())
+            return has_conflict, resource.domain == domain, getattr(resource, time_field).ToNanoseconds()
 
         if not reply.next_page_token:
             rows = sorted(kind.extract_resource(reply), key=relevance, reverse=True)

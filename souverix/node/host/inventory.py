@@ -114,5 +114,5 @@ def evaluate_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.Runt
         and filesystem.available_bytes < filesystem.capacity_bytes * MIN_FREE_FRACTION
     ]
     if full_mounts:
-        return (node_pb2.RUNTIME_HEALTH_DEGRADED, f"file system nearly full: {', '.join(full_mounts)}")
+        return node_pb2.RUNTIME_HEALTH_DEGRADED, f"file system nearly full: {', '.join(full_mounts)}"
     return node_pb2.RUNTIME_HEALTH_OK, ""

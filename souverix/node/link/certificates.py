@@ -145,7 +145,7 @@ class AgentCertificate:
         is accepted.
         """
         auth_context = context.auth_context()
-        leaf, intermediates = (auth_context.get(_LEAF_PROPERTY), auth_context.get(_CHAIN_PROPERTY, [b""]))
+        leaf, intermediates = auth_context.get(_LEAF_PROPERTY), auth_context.get(_CHAIN_PROPERTY, [b""])
         if not leaf:
             return "no client certificate was presented"
         credentials = self._credentials.current

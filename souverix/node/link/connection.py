@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
     """Returns the gRPC channel options for agents and relays."""
-    return (("grpc.max_receive_message_length", max_message_bytes), ("grpc.max_send_message_length", max_message_bytes))
+    return ("grpc.max_receive_message_length", max_message_bytes), ("grpc.max_send_message_length", max_message_bytes)
 
 
 CHANNEL_OPTIONS = channel_options(MAX_MESSAGE_BYTES)

@@ -107,7 +107,7 @@ class AgentFiles:
         destination.mkdir(mode=0o700, parents=True)
         with self._open_directory() as directory:
             for name in os.listdir(directory):
-                file_stat, target = (os.stat(name, dir_fd=directory, follow_symlinks=False), destination / name)
+                file_stat, target = os.stat(name, dir_fd=directory, follow_symlinks=False), destination / name
                 if stat.S_ISDIR(file_stat.st_mode):
                     self.subdirectory(name).copy_to(target)
                 elif stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink == 1:
@@ -133,7 +133,7 @@ class AgentFiles:
                 if create:
                     with contextlib.suppress(FileExistsError):
                         os.mkdir(name, 0o700, dir_fd=directory)
-                parent, directory = (directory, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory))
+                parent, directory = directory, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory)
                 os.close(parent)
             yield directory
         except OSError as error:

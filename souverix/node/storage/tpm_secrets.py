@@ -162,7 +162,7 @@ class TpmSecrets:
 
     def _wrap(self, keys: tuple[X25519PrivateKey, ...], *, is_needed: bool) -> WrappedKeys:
         """Encrypts the local keys with the TPM key and writes them to disk."""
-        public_key, key_bytes = (self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys))
+        public_key, key_bytes = self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys)
         wrapped_keys = WrappedKeys(
             root=str(self._root),
             tpm_key_id=encryption_key_id(public_key),

@@ -190,7 +190,7 @@ class Applications:
             self._problem = str(error)
 
     def _refresh(self, components: dict[str, Component]) -> None:
-        configured_components, requested_names = (self._service_settings.components, list_applications(self._state_dir))
+        configured_components, requested_names = self._service_settings.components, list_applications(self._state_dir)
         candidates = dict.fromkeys((*self._service_settings.applications.list_added(), *requested_names))
         names = [name for name in candidates if name not in configured_components][:MAX_APPLICATIONS]
         for name in components.keys() - {*configured_components, *names}:

@@ -229,7 +229,7 @@ class Component:
             self._write(replace(record, measured=degraded_measurement))
         if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
             self._state_start_s = self._next_step_s = self._monotonic_s()
-            self._soak_monitor, self.is_verb_done = (SoakMonitor(self._settings, self._state_start_s), False)
+            self._soak_monitor, self.is_verb_done = SoakMonitor(self._settings, self._state_start_s), False
         return not error
 
     def _reload_target(self) -> bool:

@@ -47,7 +47,7 @@ class FileChecker:
     def find_corruption(self, files: FileList) -> str:
         """Describes the first corrupt file, or returns an empty string. Raises ValueError if the check itself fails."""
         if self._monotonic_s() - self._read_all_s >= READ_ALL_INTERVAL_S:
-            self._read_all_s, self._intact_fingerprints, self._changed = (self._monotonic_s(), set(), None)
+            self._read_all_s, self._intact_fingerprints, self._changed = self._monotonic_s(), set(), None
         intact_fingerprints: set[int] = set()
         try:
             with open(files.path, "rb") as lines:

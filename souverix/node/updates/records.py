@@ -333,7 +333,7 @@ class Update:
     def summary(self) -> Update:
         """Returns a compact copy for the history, without configurations and signatures."""
         labels = select_labels(self.label_names, self.target.labels) or None
-        target, previous_target = (replace(self.target, labels=labels, irreversible_versions={}), self.previous)
+        target, previous_target = replace(self.target, labels=labels, irreversible_versions={}), self.previous
         release = target.release and replace(target.release, signatures=(), platform_list="")
         return replace(
             self,

@@ -215,7 +215,7 @@ def _image_digests(target: Target) -> tuple[str, str, str]:
 
 def migrate_verification_state(state_dir: Path, work_dir: Path) -> None:
     """Copies the verification state from the agent's directory. Call before `migrate_updater_files`. Raises OSError."""
-    source, destination = (AgentFiles(state_dir, VERIFICATION_DIRECTORY), work_dir / VERIFICATION_DIRECTORY)
+    source, destination = AgentFiles(state_dir, VERIFICATION_DIRECTORY), work_dir / VERIFICATION_DIRECTORY
     if work_dir == state_dir or (work_dir / COMPONENTS_DIRECTORY).exists() or not source.exists():
         return
     erase(destination)

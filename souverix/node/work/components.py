@@ -112,7 +112,7 @@ class Components:
     def forget_purged(self, requested_targets: Mapping[str, Target]) -> None:
         """Drops applications that were purged or never installed, unless a target is about to add them."""
         for name in self.applications.names:
-            record, targets = (self._read_raw_record(name), (requested_targets.get(name), self.persistent_target(name)))
+            record, targets = self._read_raw_record(name), (requested_targets.get(name), self.persistent_target(name))
             is_wanted = any(target and target.updater and not target.is_removal for target in targets)
             is_purged = record == ComponentRecord() or self.matches(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
@@ -354,7 +354,7 @@ class Components:
         name and each finished update, including updates that finished while the agent was down.
         """
         records = self._records()
-        last_fingerprint, values = (self._fingerprint(records), StableValueWatcher(_collect_values(records)))
+        last_fingerprint, values = self._fingerprint(records), StableValueWatcher(_collect_values(records))
         self._report_ended(records, on_finished)
         while self.is_enabled and not stop.is_set():
             await wait_for_any(stop, timeout_s=POLL_S)
@@ -518,7 +518,7 @@ def _fill_component_state(component: node_pb2.ComponentState, record: ComponentR
     measurement = record.measured
     if measurement is None:
         detail = f": {record.problem}" if record.problem else " yet"
-        component.health, component.health_reason = (_UNKNOWN, f"the component cannot be inspected{detail}")
+        component.health, component.health_reason = _UNKNOWN, f"the component cannot be inspected{detail}"
     else:
         component.version, component.digest = measurement.version, measurement.digest
         component.damage = measurement.damage

@@ -34,7 +34,7 @@ class DeltaFetcher:
 
     async def fetch(self, digest: str, directory: Path) -> Path:
         """Returns the path of the verified file. Raises `PayloadError` and `OSError`."""
-        find, download_delta = (partial(self._find, directory), partial(self._download_delta, directory))
+        find, download_delta = partial(self._find, directory), partial(self._download_delta, directory)
         source = partial(self._rebuilder.fetch, find=find, download_delta=download_delta, full_source=self._source)
         path = await fetch(digest, directory, source)
         await run_disk_io(_remove_deltas, path)

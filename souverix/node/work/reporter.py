@@ -123,7 +123,7 @@ class Reporter:
         return observation
 
     def _observe(self) -> ObservedInventory:
-        observation, logs = (collect_inventory(self.host, self.clock.wall_us()), self.collected_logs())
+        observation, logs = collect_inventory(self.host, self.clock.wall_us()), self.collected_logs()
         if logs is not None:
             observation.inventory.blobs.append(logs.reference)
             observation.chunks.update(logs.chunks)

@@ -171,7 +171,7 @@ def parse_statement(payload: bytes) -> Statement:
     statement_json = read_json(payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES)
     if not isinstance(statement_json, dict) or statement_json.get("_type") not in STATEMENT_TYPES:
         raise BadDocument("STATEMENT_UNKNOWN", "the payload is not an in-toto v1 or v0.1 statement")
-    predicate_type, predicate = (statement_json.get("predicateType"), statement_json.get("predicate", {}))
+    predicate_type, predicate = statement_json.get("predicateType"), statement_json.get("predicate", {})
     subjects = statement_json.get("subject")
     if not isinstance(predicate_type, str) or not isinstance(predicate, dict):
         raise BadDocument("STATEMENT_MALFORMED", "the statement must have a predicateType and a predicate")

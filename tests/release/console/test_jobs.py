@@ -138,7 +138,7 @@ def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone
     name = f"lights-{zone.link}"
     job.open("Policies")
     job.click("Create policy")
-    editor, invalid = (job.field("Policy YAML"), _policy(f"{HARBOUR}/{name}", "configuration: dimmed"))
+    editor, invalid = job.field("Policy YAML"), _policy(f"{HARBOUR}/{name}", "configuration: dimmed")
     editor.fill(invalid)
     job.click("Preview")
     expect(editor).to_have_value(invalid)

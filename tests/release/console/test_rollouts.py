@@ -49,7 +49,7 @@ def test_the_editor_leads_from_an_error_to_the_plan(browser: Browser, stage: Sam
     with open_console_page(browser, stage.console(HARBOUR_ADMIN)) as page:
         page.add_init_script(AXE_SCRIPT)
         page.goto(f"/do/create-policy?domain={HARBOUR}")
-        editor, preview = (page.get_by_label("Policy YAML"), page.get_by_role("button", name="Preview"))
+        editor, preview = page.get_by_label("Policy YAML"), page.get_by_role("button", name="Preview")
         editor.fill(editor.input_value().replace("NAME", "winter").replace("60s", "60"))
         with page.expect_event("load"):
             preview.click()

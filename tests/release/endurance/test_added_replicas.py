@@ -45,7 +45,7 @@ def federation(tmp_path: Path, etcd_binary: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_controller_scales_to_three_replicas_and_survives_losing_the_first(federation: LocalFederation) -> None:
-    directory, settings, ctl = (federation.directory, federation.config_path(ROOT), Ctl.at(federation, ROOT))
+    directory, settings, ctl = federation.directory, federation.config_path(ROOT), Ctl.at(federation, ROOT)
     member_ports = defaultdict[int, str](lambda: str(free_port(())))
 
     def create_token(replica: str) -> str:

@@ -147,7 +147,7 @@ class RequestMaker:
             setattr(made, field.name, self._scalar(field))
 
     def _fill_map(self, held: Any, field: Any) -> None:
-        key, value = (field.message_type.fields_by_name["key"], field.message_type.fields_by_name["value"])
+        key, value = field.message_type.fields_by_name["key"], field.message_type.fields_by_name["value"]
         for _ in range(self._rng.choice((1, 2, 70))):
             if value.type == FieldDescriptor.TYPE_MESSAGE:
                 held[self._scalar(key)].CopyFrom(self.message(value.message_type, MAX_LEVELS))

@@ -96,7 +96,7 @@ class ShopChart:
 
     def wait_for_pods(self, total: int, ready: int, updated: int) -> None:
         def has_pods() -> bool:
-            status, fields = (self.web["status"], ("replicas", "availableReplicas", "updatedReplicas"))
+            status, fields = self.web["status"], ("replicas", "availableReplicas", "updatedReplicas")
             return [status.get(field, 0) for field in fields] == [total, ready, updated]
 
         wait_until(has_pods, "the Deployment has counted its pods", 60)

@@ -105,7 +105,7 @@ def test_redis_and_nginx_reach_five_nodes_and_one_that_joins_later(hosts: Hosts,
         await_all(shows("DRIFT_STATE_IN_SPEC"), "no drift", late)
         assert "NOAUTH" in redis(hosts[late], "PING")
 
-        one, main_process = (hosts[first[0]], ("systemctl", "show", "--property=MainPID", "example-nginx"))
+        one, main_process = hosts[first[0]], ("systemctl", "show", "--property=MainPID", "example-nginx")
         before = one.run(*main_process)
         shell.run("sed -i s/8080/99999/ nginx.yaml; souverixctl apply -f nginx.yaml --yes")
         await_all(shows("invalid port"), "what nginx says", first[0])

@@ -144,7 +144,7 @@ class Release:
 
 def create_region(federation: LocalFederation, directory: Path, starter: ProcessStarter, *ca_options: str) -> Release:
     ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=SERVER_NAMES[REGION])
-    release, parent_ca = (Release(REGION, directory, starter, ctl), federation.certificates.authority("global"))
+    release, parent_ca = Release(REGION, directory, starter, ctl), federation.certificates.authority("global")
     ctl("pki", "issue-ca", REGION, "--ca-dir", parent_ca, "--out", directory / "ca", *ca_options)
     parent = load_config(federation.config_path("global"))
     release.settings |= {

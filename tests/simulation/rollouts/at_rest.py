@@ -84,7 +84,7 @@ class AtRest:
 
     def _check_reason(self, twin: Twin, name: str, wanted: Values) -> None:
         """I27: a component that is out of date is reported as such, and all reported reasons are true."""
-        rollouts, component, delays = (self._rollouts, twin.node.components[name], explain_delays(twin.drift))
+        rollouts, component, delays = self._rollouts, twin.node.components[name], explain_delays(twin.drift)
         described = f"{twin.node.name} runs {name} {component.values} instead of {wanted}"
         for delay in delays:
             require(self._is_true(twin, delay), "I27", f"{described}, and nothing explains why {delay.message}")
@@ -107,7 +107,7 @@ class AtRest:
             return any(self._is_guarded(twin, *entry) for spec in specs for entry in spec.items())
         if not delay.policy:
             return False  # At rest, every edit without a rollout has reached the online nodes.
-        policy, status = (next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy])
+        policy, status = next(e for e in self.export if e.name == delay.policy), self.statuses[delay.policy]
         if delay.reason == drift_pb2.DELAY_REASON_APPROVAL:
             return not rollouts.edits[policy][delay.revision].is_approved
         if status.awaits_approval:

@@ -306,7 +306,7 @@ class Checks:
             require(edit.is_approved, "I29", f"{node.name} gets {policy.name} {revision} without approval")
         assigned = declaration.merge(rollouts.specs(pins))
         for name, part in sorted(delivered.components.items()):
-            component, values = (node.components[name], values_of(part.target_version, part.document, part.updater))
+            component, values = node.components[name], values_of(part.target_version, part.document, part.updater)
             described = f"{node.name} runs {name} {component.values} and is sent {values}"
             require(values == assigned.get(name), "I26", f"{described}, not {assigned.get(name)}")
             require(VERSION in values or not component.version_was_declared, "I26", f"{described}, which are leftovers")

@@ -361,7 +361,7 @@ class RandomHistory:
         self._users.control(defaults, "approve")
 
     def _rename_during_partition(self, policy: Policy) -> None:
-        rollouts, users, renamed = (self._rollouts, self._users, policy._replace(id=self._pick(("aaa", "zzz"))))
+        rollouts, users, renamed = self._rollouts, self._users, policy._replace(id=self._pick(("aaa", "zzz")))
         if self._world.happens(0.5):
             rollouts.partition(self._domains[0])
         users.rename(policy, renamed)
@@ -446,7 +446,7 @@ class RandomHistory:
         return f"d{self._pick([0, *self._fleet.network.path(controller.number, 0)])}"
 
     def _pick_strategy(self) -> rollout_pb2.RolloutStrategy:
-        terms, percent = (self._fleet.rollout_terms, rollout_pb2.RolloutWave(percent=self._pick((10, 40))))
+        terms, percent = self._fleet.rollout_terms, rollout_pb2.RolloutWave(percent=self._pick((10, 40)))
         waves = [CANARY_WAVE] * terms.has_canary + [percent] * self._pick((0, 1, 1, 2))
         return strategy(*waves, budget=self._world.between(1, terms.budget), on_failure=self._pick(("pause", "abort")))
 

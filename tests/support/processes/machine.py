@@ -210,7 +210,7 @@ class Machine:
     def enter(self) -> tuple[str, ...]:
         """The words before a command that runs it within the machine."""
         (init,) = list_children(self._process.pid)
-        return ("nsenter", "--all", f"--target={init}")
+        return "nsenter", "--all", f"--target={init}"
 
     @property
     def root(self) -> Path:

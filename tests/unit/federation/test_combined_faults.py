@@ -120,7 +120,7 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: CompromisedTre
     root = tree.root
     root.write_policy(ROOT, "v1")
     [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
-    stream, future = (StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(hlc=write.hlc + (1 << 40)))
+    stream, future = StreamId(ROOT, write.origin, Lane.CONTROL), write._replace(hlc=write.hlc + (1 << 40))
     root.continue_after_incarnation("1")
 
     root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))

@@ -172,7 +172,7 @@ def test_bit_flip_never_yields_a_different_valid_rotation() -> None:
 
 
 def statement(rotation: signing_key_pb2.RootKeyRotation) -> tuple[int, bytes, bytes, bytes]:
-    return (rotation.number, rotation.old_public_key, rotation.new_public_key, rotation.genesis_hash)
+    return rotation.number, rotation.old_public_key, rotation.new_public_key, rotation.genesis_hash
 
 
 # Genesis validation.

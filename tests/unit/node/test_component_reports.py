@@ -62,7 +62,7 @@ def test_node_health_is_the_worst_of_host_and_component_health(
 
 @pytest.mark.usefixtures("_updated")
 def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -> None:
-    gateway, modem = (Measurement(version="1", config='{"a":1}'), Measurement(version="7", config='{"b":2}'))
+    gateway, modem = Measurement(version="1", config='{"a":1}'), Measurement(version="7", config='{"b":2}')
 
     state = describe_state(components(tmp_path, gateway=gateway, modem=modem), OK)
 

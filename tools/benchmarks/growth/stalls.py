@@ -108,7 +108,7 @@ def measure(agents: int = 10_000, operations: Sequence[str] = tuple(OPERATIONS))
         deployment, controller = zone.deployment, zone.deployment.controller(ZONE)
         yield f"agents_{agents}_resident_mib", resident_mib(controller.pid)
         probe, longest = StallProbe(deployment, ZONE), Stall(0, 0)
-        lost_leases, lost_links = (deployment.count_lost_leases(ZONE), zone.swarm.counters().lost_links)
+        lost_leases, lost_links = deployment.count_lost_leases(ZONE), zone.swarm.counters().lost_links
         for name in operations:
             started_cpu_s = cpu_s(controller)
             OPERATIONS[name](zone)

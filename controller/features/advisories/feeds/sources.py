@@ -93,7 +93,7 @@ class ScheduledSource:
         return ""
 
     async def _import(self, journal: Journal) -> None:
-        url, headers = (self._settings.url, {b"Accept-Encoding": b"identity", **self._conditional_headers})
+        url, headers = self._settings.url, {b"Accept-Encoding": b"identity", **self._conditional_headers}
         proxy_options = httpx_options(url, os.environ)
         async with httpx.AsyncClient(verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy_options) as http:
             request = http.build_request("GET", url, headers=headers)

@@ -115,7 +115,7 @@ class FixCommands:
 
     def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
         """Returns whether a new zone-level policy for `tags` could override a newer version that a node inherits."""
-        policies, field = (self._policies_on_path(fix.domain), GovernedField("target_version", fix.component))
+        policies, field = self._policies_on_path(fix.domain), GovernedField("target_version", fix.component)
         for policy in policies:
             can_be_overridden = policy.domain != fix.domain and not policy.spec.enforced
             change = fix.version_in(policy.spec), fix.version

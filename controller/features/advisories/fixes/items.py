@@ -64,7 +64,7 @@ class VulnerabilityItems:
     """Computes a replica's vulnerability attention items. Start `run` as a background task before use."""
 
     def __init__(self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, load_findings: FindingsLoader) -> None:
-        self._replica, self._feeds, self._matches, self._load_findings = (replica, feeds, matches, load_findings)
+        self._replica, self._feeds, self._matches, self._load_findings = replica, feeds, matches, load_findings
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._selection: VulnerabilitySelection | None = None

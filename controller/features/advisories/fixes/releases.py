@@ -206,7 +206,7 @@ class ReleaseReviewer:
             await self._prefetch(release)
         findings = await self.findings(release)
         if not findings.scan.is_current:
-            stores, cause = (findings.scan.stores, "advisories are still being matched; retry later")
+            stores, cause = findings.scan.stores, "advisories are still being matched; retry later"
             if stores is not None and stores.feeds.corruption:
                 cause = f"failed to read the advisory store: {stores.feeds.corruption}"
             raise ServiceError(

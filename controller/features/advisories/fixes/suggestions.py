@@ -58,7 +58,7 @@ class FixFinder:
         node_id_at_row: Callable[[int], str],
         now_ms: int,
     ) -> None:
-        self._state, self._load_findings, self._node_id_at_row = (state, load_findings, node_id_at_row)
+        self._state, self._load_findings, self._node_id_at_row = state, load_findings, node_id_at_row
         self._platform = functools.cache(self._read_platform)
         self._supply_policy = SupplyPolicyEvaluator(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home_domain)

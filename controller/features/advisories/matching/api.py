@@ -237,7 +237,7 @@ def _build_node_exposures(
         for row, node_id in node_ids_by_row.items()
     }
     for use_index in np.flatnonzero(is_on_page).tolist():
-        node, location = (nodes[uses.rows.item(use_index)], uses.locations[uses.location_codes.item(use_index)])
+        node, location = nodes[uses.rows.item(use_index)], uses.locations[uses.location_codes.item(use_index)]
         node.domain = location.domain
         node.purls[:] = sorted(purls[use_index].union(node.purls))[:MAX_PURLS]
         node.components.add(

@@ -144,7 +144,7 @@ def _parse_json(content: bytes) -> dict[str, Any]:
 
 def _parse_entries(record: dict[str, Any]) -> dict[PackageKey, tuple[AffectedEntry, ...]]:
     entries: dict[PackageKey, list[AffectedEntry]] = {}
-    scores, label = (_parse_scores(record), _get_custom_string(record, "database_specific", "severity"))
+    scores, label = _parse_scores(record), _get_custom_string(record, "database_specific", "severity")
     default_severity = rate_severity(scores, "", label)
     for affected_entry in _get_list(record, "affected", dict):
         package = _get_field(affected_entry, "package", dict)

@@ -53,7 +53,7 @@ class LiveSuppressions:
         """Returns the active suppressions. The same object is returned until its inputs change or it expires."""
         async with self._lock:
             if wall_clock_ms() < self._computed_ms:  # The clock moved backwards.
-                self._declarations, self._verdict_cache, self._current = (([], []), {}, Suppressions())
+                self._declarations, self._verdict_cache, self._current = ([], []), {}, Suppressions()
                 self._computed_ms = 0
             documents, exemptions = declarations = (
                 self._read_declarations(DOCUMENT),
@@ -85,7 +85,7 @@ class LiveSuppressions:
         return await asyncio.to_thread(Suppressions, [(source, verification.verdict)], (), wall_clock_ms())
 
     async def _verify(self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec) -> _CachedVerdict:
-        policies, cached_verdict = (get_policy_events_on_path(self._state, domain), self._verdict_cache.get(name))
+        policies, cached_verdict = get_policy_events_on_path(self._state, domain), self._verdict_cache.get(name)
         if (
             cached_verdict
             and cached_verdict[:2] == (spec, policies)

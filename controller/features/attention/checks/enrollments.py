@@ -74,7 +74,7 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
 
 def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckResult:
     """Reports a TPM enrollment that is pending, comes from a cloned node, or involves a cleared or replaced TPM."""
-    tpm, stage, name = (record.tpm, evaluate_stage(record, now_ms), f"{domain}/{subject.partition('/')[2]}")
+    tpm, stage, name = record.tpm, evaluate_stage(record, now_ms), f"{domain}/{subject.partition('/')[2]}"
     since_ms, expire_ms = record.request_time.ToMilliseconds(), record.expire_time.ToMilliseconds()
     request_summary = f"TPM {tpm.endorsement_key[:16]} requested enrollment as {tpm.node} from {record.source}"
     message = f"{request_summary} and is awaiting approval because {tpm.wait_reason}"

@@ -57,7 +57,7 @@ def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 def check_health(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node reports itself as unhealthy or is in the DEGRADED lifecycle phase."""
     runtime = node.report.runtime
-    reports_unhealthy, is_degraded = (runtime.health in _UNHEALTHY_STATES, node.stage is LifecycleStage.DEGRADED)
+    reports_unhealthy, is_degraded = runtime.health in _UNHEALTHY_STATES, node.stage is LifecycleStage.DEGRADED
     if not (reports_unhealthy or is_degraded):
         return
     has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED

@@ -170,7 +170,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         f"desired software: {desired_violation}"
     ] * bool(desired_violation)
     if parts:
-        message, severity = ("; ".join(parts), Severity.HIGH if running_violation else Severity.MEDIUM)
+        message, severity = "; ".join(parts), Severity.HIGH if running_violation else Severity.MEDIUM
         yield node.condition(SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "get artifacts", severity)
 
 
@@ -207,7 +207,7 @@ def _unverified_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 
     Nodes with other attestation problems are deferred to `check_attestation`.
     """
-    is_verified, until_ms = (fleet.any_of("integrity", Integrity.VERIFIED), fleet.column("attested_until_ms"))
+    is_verified, until_ms = fleet.any_of("integrity", Integrity.VERIFIED), fleet.column("attested_until_ms")
     has_expired = fleet.has_lasted(is_verified, until_ms, 0)
     yield GroupMembers(ATTESTATION_MISSING, has_expired & fleet.in_stages(IN_SERVICE), until_ms)
     yield GroupMembers(ATTESTATION_FAILED, ~is_verified, NEVER)

@@ -43,7 +43,7 @@ def check_certificates(
 ) -> Iterator[Condition]:
     """Yields a condition for each certificate that expires soon or is failing to renew."""
     for certificate in certificates:
-        issued_ms, expiry_ms = (_to_epoch_ms(certificate.issue_time), _to_epoch_ms(certificate.not_after))
+        issued_ms, expiry_ms = _to_epoch_ms(certificate.issue_time), _to_epoch_ms(certificate.not_after)
         notice_ms = min(limits.certificate_notice_s * 1000, (expiry_ms - issued_ms) * RENEWAL_OVERDUE_FRACTION)
         due_ms = int(expiry_ms - notice_ms)
         if now_ms < due_ms and not certificate.problem:

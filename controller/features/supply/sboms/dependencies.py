@@ -30,7 +30,7 @@ def find_dependents(
         if parent != child and child in packages:
             parents[child].add(parent)
     roots = set[_Node]()
-    dependents, dependencies = (defaultdict[_Node, set[_Node]](set), defaultdict[_Node, set[_Node]](set))
+    dependents, dependencies = defaultdict[_Node, set[_Node]](set), defaultdict[_Node, set[_Node]](set)
     for reference, package in instances:
         if not parents[reference] or not parents[reference] <= packages.keys():
             roots.add(package)

@@ -58,7 +58,7 @@ class ReleaseSbomCache:
         ]
         for key in stale_keys:
             del self._cache[key]
-        domains, self._evicted_domains = (self._evicted_domains | {key[0] for key in stale_keys}, set())
+        domains, self._evicted_domains = self._evicted_domains | {key[0] for key in stale_keys}, set()
         return domains
 
     def invalidate_all(self) -> set[str]:

@@ -307,7 +307,7 @@ class _RangeParser:
         """Returns bounds for the versions from `text` onward that share its first `length` numbers."""
         numbers = _parse_numbers(text)
         low = _format_version(numbers) if self._notation.partial and _is_partial(text) else text
-        return (self._parse_bound(">=", low), self._exclusive_upper_bound(_bump(numbers, length)))
+        return self._parse_bound(">=", low), self._exclusive_upper_bound(_bump(numbers, length))
 
     def _inclusive_upper_bound(self, text: str) -> Conjunction:
         """Returns an inclusive upper bound. A partial version such as "1.2" includes all of 1.2.x."""

@@ -521,7 +521,7 @@ def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
     text = f"{format_count(delay.node_count, 'node')} in {delay.domain} ({delay.cause})"
     if not delay.HasField("delivery_time"):
         return f"{text}: delivery time unknown"
-    delivery_time, result_time = (format_due_time(delay, "delivery_time"), format_due_time(delay, "result_time"))
+    delivery_time, result_time = format_due_time(delay, "delivery_time"), format_due_time(delay, "result_time")
     if delivery_time == "now":
         return f"{text}: result expected {result_time}"
     return f"{text}: delivery expected {delivery_time}" + (

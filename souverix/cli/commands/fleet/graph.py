@@ -286,7 +286,7 @@ class _GraphView:
 def _item_key(item: Any) -> GraphItemKey:
     if isinstance(item, graph_pb2.Vertex):
         return item.name
-    return (edge_source(item), item.to, item.type, item.relationship)
+    return edge_source(item), item.to, item.type, item.relationship
 
 
 def _format_item(item: Any, previous_item: Any = None) -> Text:

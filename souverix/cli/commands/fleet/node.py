@@ -248,7 +248,7 @@ def describe_node(
 def _show_summary(session: Session, node: node_pb2.Node) -> None:
     """Shows whether a node is well, whether it runs what it should, and who decides that. One line per topic."""
     last_known = f"(as of {age(node, 'last_known_time')} ago)" if node.HasField("last_known_time") else ""
-    incident, next_contact = (node.reconnect_incident, format_due_time(node.connectivity, "return_eta"))
+    incident, next_contact = node.reconnect_incident, format_due_time(node.connectivity, "return_eta")
     has_incident = incident.kind and not incident.HasField("resolve_time")
     # A topic without cells is omitted. A topic whose cells are all empty is unknown.
     cells_by_topic: dict[str, list[Cell]] = {

@@ -103,7 +103,7 @@ class _ImageImporter:
     def __init__(
         self, session: Session, source: Source, architectures: Sequence[str], option_values: dict[str, Any]
     ) -> None:
-        self._session, self._option_values, self._domain = (session, option_values, option_values["domain"])
+        self._session, self._option_values, self._domain = session, option_values, option_values["domain"]
         self._reader = ImageReader(source)
         self._images = self._reader.images(architectures)
         if not option_values["version"] and source.tag in ("", "latest"):

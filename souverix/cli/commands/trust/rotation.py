@@ -257,7 +257,7 @@ def _advance_rotation(
     """
     request = rotation_pb2.AdvanceRotationRequest(step=step)
     apply_options(request, option_values)
-    last_rejection, contexts, note = (None, _find_federation_contexts(session.context), cache(session.output.note))
+    last_rejection, contexts, note = None, _find_federation_contexts(session.context), cache(session.output.note)
     for _ in _poll_until_timeout(timeout):
         for context in contexts:
             create_renewer(context).apply_ca_rotations(note)

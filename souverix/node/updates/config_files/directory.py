@@ -154,7 +154,7 @@ class Directory:
             for name in names:
                 if create:
                     _create_directory(directory_fd, name)
-                parent_fd, directory_fd = (directory_fd, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory_fd))
+                parent_fd, directory_fd = directory_fd, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory_fd)
                 os.close(parent_fd)
             yield directory_fd, base_name
         except OSError as error:

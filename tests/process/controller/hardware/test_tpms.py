@@ -215,7 +215,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
 
 
 async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(site: TpmSite) -> None:
-    old, first, second = (await site.enroll_without_tpm("old"), await site.machine("n1"), await site.machine("n2"))
+    old, first, second = await site.enroll_without_tpm("old"), await site.machine("n1"), await site.machine("n2")
     token = await site.zone.token()
     assert not await first.enroll(token)
     assert not await first.enroll(token)

@@ -62,7 +62,7 @@ class Listener:
 
 
 def authorization_header(token: str, scheme: str = "Bearer") -> tuple[str, str]:
-    return ("authorization", f"{scheme} {token}")
+    return "authorization", f"{scheme} {token}"
 
 
 @pytest.fixture

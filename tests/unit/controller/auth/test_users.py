@@ -99,7 +99,7 @@ def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
 def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region) -> None:
     held = region.leaf()
     good = sign_token(held, "region-a", region.now)
-    header, claims = (jwt.get_unverified_header(good), jwt.decode(good, options={"verify_signature": False}))
+    header, claims = jwt.get_unverified_header(good), jwt.decode(good, options={"verify_signature": False})
 
     def signed(key: Any, algorithm: str, more: dict[str, Any]) -> str:
         return jwt.encode(claims | more, key, algorithm, {**header, "alg": algorithm})

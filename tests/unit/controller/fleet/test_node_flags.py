@@ -81,7 +81,7 @@ def test_flagged_nodes_are_listed_without_reads(shelf: CountingStore) -> None:
 
 
 def test_moved_node_is_flagged_only_in_its_former_domain() -> None:
-    root, move = (root_controller(), records_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2))
+    root, move = root_controller(), records_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2)
     root.submit(lambda p: p.write(ROOT, "nodes/n", PLACEMENT, move, principal="a"))
     aspects = root.state.table.peek(ROOT, "nodes/n")
     assert compute_flags(ROOT, aspects) & HAS_LEFT

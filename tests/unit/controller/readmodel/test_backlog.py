@@ -24,7 +24,7 @@ async def test_backlog_gets_more_time_until_it_is_done(monkeypatch: pytest.Monke
 
     async def count_pauses(node_count: int) -> tuple[int, int]:
         def write_nodes(proposal: Proposal) -> None:
-            placement, existence = (records_pb2.Placement(domain=ROOT, epoch=1), records_pb2.Existence(exists=True))
+            placement, existence = records_pb2.Placement(domain=ROOT, epoch=1), records_pb2.Existence(exists=True)
             for number in range(node_count):
                 proposal.write(ROOT, f"nodes/n{number}", PLACEMENT, placement, principal="user:a")
                 proposal.write(ROOT, f"nodes/n{number}", EXISTENCE, existence, principal="user:a")

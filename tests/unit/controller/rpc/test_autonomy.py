@@ -65,7 +65,7 @@ def transition(name: str, **details: str) -> Call:
 
 def create_binding_call(binding_id: str) -> Call:
     spec = {"role": "ROLE_VIEWER", "members": ["user:bob"]}
-    return ("access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec})
+    return "access", "CreateRoleBinding", {"domain": ZONE, "binding_id": binding_id, "spec": spec}
 
 
 #: The calls that populate the zone before the partition.

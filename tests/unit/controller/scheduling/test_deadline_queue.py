@@ -41,7 +41,7 @@ def test_latest_deadline_wins_and_removed_keys_are_not_returned() -> None:
 
 
 def test_churn_leaves_a_bounded_number_of_stale_entries() -> None:
-    turns, rng, nodes = (DeadlineQueue[str](), random.Random(7), [f"n{number}" for number in range(50)])
+    turns, rng, nodes = DeadlineQueue[str](), random.Random(7), [f"n{number}" for number in range(50)]
     far_s = 1e9
     for _ in range(20 * MAX_STALE_ENTRIES):
         node = rng.choice(nodes)

@@ -94,7 +94,7 @@ def _serialize_templates(number: int) -> dict[Aspect, bytes]:
 def _build_blobs(image: int) -> tuple[Blob, Blob]:
     names = (f"package-{number}" for number in range(PACKAGES_PER_IMAGE))
     packages = Packages(tuple(DebianPackage(name, "amd64", f"1.{image}") for name in names))
-    package_list, sbom = (build_packages_blob(packages), build_sbom_blob(packages, nodes.inventory(0).os))
+    package_list, sbom = build_packages_blob(packages), build_sbom_blob(packages, nodes.inventory(0).os)
     assert package_list is not None
     assert sbom is not None
     return package_list, sbom

@@ -194,7 +194,7 @@ def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQu
 
 
 def test_offline_relay_has_one_item_until_it_reconnects() -> None:
-    relay, stays_away, returns, direct = (away(0, kind=NODE_DISCONNECTED), away(1, 0), away(2, 0), away(3))
+    relay, stays_away, returns, direct = away(0, kind=NODE_DISCONNECTED), away(1, 0), away(2, 0), away(3)
     current = {condition.subject: condition for condition in (stays_away, relay, returns, direct)}
     queue = queue_of(current, 20)
     put(queue, *current.values())

@@ -49,7 +49,7 @@ def pki(tmp_path: Path) -> CertificateTree:
 @pytest.fixture
 async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller]:
     """A root with TLS, whose CA is offline."""
-    root_key, tls = (Ed25519Signer.generate(), TlsSection(str(pki.controller("global").certificate.parent)))
+    root_key, tls = Ed25519Signer.generate(), TlsSection(str(pki.controller("global").certificate.parent))
     config = build_controller_config(
         "global-control", "global", tmp_path / "root", root_key.public_key, tls=tls, access=AccessSection("off")
     )
@@ -176,7 +176,7 @@ async def test_invalid_requests_create_nothing(root: Controller, pki: Certificat
 
 
 async def test_a_missing_ca_is_added_but_a_rotated_ca_is_not_restored(root: Controller, pki: CertificateTree) -> None:
-    old, new = (pki.authorities["zone"], create_child_ca(pki.authorities["global"], "zone", pki.made_at))
+    old, new = pki.authorities["zone"], create_child_ca(pki.authorities["global"], "zone", pki.made_at)
     await register(root)
     await register(root, ca=old)
     assert published_cas(root.state, "zone") == [old.certificate]

@@ -176,7 +176,7 @@ class Machine:
 
     def _answer(self, claim: bytes, begun: Any) -> join_pb2.EnrollByTpmRequest:
         tpm, signer = self.swtpm.tpm, self.keys.attestation.wrapped
-        message, digest = (tpm_claim_message(begun.nonce, claim), tpm_claim_digest(begun.nonce, claim))
+        message, digest = tpm_claim_message(begun.nonce, claim), tpm_claim_digest(begun.nonce, claim)
         pairs = zip(tpm.endorsement_keys(), begun.credentials, strict=False)
         return join_pb2.EnrollByTpmRequest(
             claim=claim,

@@ -62,7 +62,7 @@ async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -
     config = replace(load_config(federation.config_path("global")), access=AccessSection(mode))
     for leaderships in (1, 2):
         async with run_replica(config) as replica:
-            place, expected = (SimpleNamespace(replica=replica), 0 if mode == "enforce" else leaderships)
+            place, expected = SimpleNamespace(replica=replica), 0 if mode == "enforce" else leaderships
             authorities = partial(records, place, "certificate_authority.published")
             await until(authorities, "the CA")
             is_audited = partial(is_reported, place, "access.not_enforced", expected)

@@ -85,7 +85,7 @@ async def test_coalesced_progress_is_recorded_without_a_further_change(
 ) -> None:
     monkeypatch.setattr(coalescing, "INTERVAL_PER_CHILD_MS", 20_000)
     monkeypatch.setattr(coalescing, "MAX_INTERVAL_MS", 20_000)
-    root, shares = (tree[ROOT], [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES])
+    root, shares = tree[ROOT], [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES]
 
     async def count_soaking(*names: str) -> int:
         return sum([count_nodes((await get_rollout(root, name)).waves, "soaking") for name in names])

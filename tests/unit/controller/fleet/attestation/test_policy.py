@@ -77,7 +77,7 @@ def test_policies_combine_and_the_strictest_setting_wins() -> None:
             on_failure=NOTHING,
         ),
     )
-    above, below = (resolve_attestation_policy(root.state, ROOT), resolve_attestation_policy(root.state, "region-a"))
+    above, below = resolve_attestation_policy(root.state, ROOT), resolve_attestation_policy(root.state, "region-a")
     assert above.pinned == {"agent.program"}
     assert below.pinned == {"agent.program", "files"}
     assert (below.on_failure, below.max_age_ms) == (QUARANTINE, 900_000)

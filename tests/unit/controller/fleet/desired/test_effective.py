@@ -195,7 +195,7 @@ def test_enforced_version_applies_only_to_its_component(tree: MemoryController) 
 
 @pytest.mark.parametrize("enforced", [False, True])
 def test_removal_clears_a_component_version_unless_it_is_enforced(tree: MemoryController, enforced: bool) -> None:
-    version, removal = (node_pb2.ComponentSpec(target_version="1"), node_pb2.ComponentSpec(updater="purged"))
+    version, removal = node_pb2.ComponentSpec(target_version="1"), node_pb2.ComponentSpec(updater="purged")
     put_policy(tree, ROOT, components={"web": version}, enforced=enforced)
     put_policy(tree, "edge-a1", components={"web": removal}, enforced=True)
     declare(tree, components={"web": removal})

@@ -148,7 +148,7 @@ async def test_damaged_key_never_hides_a_row(path: Path, log: MemoryLog, first_b
     intact = await asyncio.to_thread(path.read_bytes)
 
     for number, damaged in enumerate(DELIVERIES):
-        key, copy = (format_row_key(f"deliveries {ROOT}", damaged).encode(), path.with_stem(str(number)))
+        key, copy = format_row_key(f"deliveries {ROOT}", damaged).encode(), path.with_stem(str(number))
         copy.write_bytes(intact.replace(key, first_byte + key[1:]))
         replica = StoredState(copy, log)
         await replica.open()

@@ -24,7 +24,7 @@ def evaluate_notice(id_: str, summary: str, name: str, fixed: str, installed: st
 )
 def test_module_stream_in_the_summary_spans_minor_versions(version: str, status: MatchStatus) -> None:
     """Commit 1bd0b1e."""
-    summary, fixed = ("Important: nodejs:20 security update", "1:20.12.2-2.module_el9.4.0+100+71fc9528")
+    summary, fixed = "Important: nodejs:20 security update", "1:20.12.2-2.module_el9.4.0+100+71fc9528"
     verdict = evaluate_notice("ALSA-2024:2853", summary, "nodejs", fixed, f"1:{version}-1.module_el9.3.0")
     assert verdict.status is status
 
