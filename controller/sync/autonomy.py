@@ -18,19 +18,30 @@ from federation.rules.authority import AutonomyPermission
 
 def is_autonomy_restricted(replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission) -> bool:
     """Returns whether this controller is unexpectedly disconnected from its parent and lacks any of `permissions`."""
+    start_ms = find_restriction_start_ms(replica, permissions)
+    return start_ms is not None and get_current_freshness(replica).now_ms > start_ms
+
+
+def find_restriction_start_ms(
+    replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission
+) -> int | None:
+    """Returns the time after which this controller is restricted unless it syncs, in milliseconds since the epoch.
+
+    Returns None if the controller is connected or has all `permissions`, and 0 if no disconnection is planned.
+    """
     config, table = replica.config, replica.state.authority
     record = table.records.get(config.controller.domain)
     if record is None or not record.parent:
-        return False
+        return None
     if all(getattr(record.autonomy, permission.value) for permission in permissions):
-        return False
+        return None
     parent = next(iter(table.controllers_on_path(record.parent)), "")
     live_view = replica.live_view(time.monotonic())
     if live_view is not None and live_view.reach.link_up(parent):
-        return False
+        return None
     planned_absence_s = get_effective_sync_strategy(replica).planned_absence_s
     if not planned_absence_s:
-        return True
+        return 0
     freshness = get_current_freshness(replica)
     hop = Hop(config.controller.id, parent, record.domain)
     ledger_entry = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY).peer(parent)
@@ -41,4 +52,4 @@ def is_autonomy_restricted(replica: Replica, permissions: Iterable[AutonomyPermi
         # Use the creation time rather than the import time, because an old bundle can be imported repeatedly.
         ledger_entry.imported_create_time.ToMilliseconds() if ledger_entry is not None else 0,
     )
-    return (freshness.now_ms - last_contact_ms) / 1000 > planned_absence_s
+    return last_contact_ms + int(planned_absence_s * 1000)

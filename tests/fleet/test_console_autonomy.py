@@ -6,6 +6,8 @@ import re
 from datetime import UTC, datetime
 from itertools import groupby
 
+import pytest
+
 from souverix.console.display import enum_label
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, graph_pb2
 from tests.fleet.console import console_page
@@ -140,3 +142,21 @@ def test_a_rollout_shows_a_zone_as_returning_and_then_replaying(fleet: Fleet) ->
         page = page.partition("Rollout status")[2]
         assert re.search(f"zone . {mode} Last known", page)
         assert not re.search("autonomous|unreachable|disconnected|cannot be reached", page)
+
+
+def test_an_air_gapped_site_is_warned_before_it_is_restricted(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controller.sync.strategy.DEFAULT_MANUAL_FREQUENCY_S", 80)  # Restricted after 160 s.
+    site = fleet.add_air_gapped_controller("site")
+
+    def get_warning_after(seconds: float) -> str:
+        fleet.advance(seconds=seconds)
+        return "".join(item.cause for item in site.attention("CONTROLLER_SYNC_DEBT"))
+
+    fleet.root.ctl("set authority site --autonomy isolated")
+    fleet.root.send_bundle(site)
+    site.admin = fleet.root.admin
+    assert not get_warning_after(110)
+    assert "restrictions of site will apply from" in get_warning_after(45)
+    assert "restrictions of site now apply" in get_warning_after(40)
+    fleet.root.send_bundle(site)
+    assert not get_warning_after(35)
