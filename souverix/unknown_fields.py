@@ -7,6 +7,7 @@ the end when it serializes. Code that acts on a message, converts it to JSON or 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -27,6 +28,24 @@ def has_unknown_fields(message: Message) -> bool:
     known_part.CopyFrom(message)
     known_part.DiscardUnknownFields()
     return known_part.ByteSize() != message.ByteSize()
+
+
+def has_unknown_spec_values(reply: Message) -> bool:
+    """Returns whether the spec of any resource in a response has an unknown enum value, such as a newer role.
+
+    Protobuf has no native search for such values, and searching every status in Python would slow down large lists.
+    """
+    return any(
+        any(iter_unknown(resource.spec, skip=lambda nested: not _can_contain_enums(nested)))
+        for field, content in reply.ListFields()
+        if field.message_type and (spec := field.message_type.fields_by_name.get("spec")) and _can_contain_enums(spec)
+        for resource in (content if field.is_repeated else (content,))
+    )
+
+
+@cache
+def _can_contain_enums(field: Any) -> bool:
+    return any(map(_can_contain_enums, field.message_type.fields)) if can_gain_fields(field) else bool(field.enum_type)
 
 
 def iter_unknown(

@@ -32,7 +32,7 @@ from souverix.dial.routes import Route
 from souverix.formatting import format_count
 from souverix.index_lag import PENDING_NODES_METADATA, record_index_lag
 from souverix.tasks import MAX_RESTART_DELAY_S, restart_on_failure, spawn
-from souverix.unknown_fields import has_unknown_fields
+from souverix.unknown_fields import has_unknown_fields, has_unknown_spec_values
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
@@ -453,10 +453,10 @@ class AsyncClient:
             self._note(f"may be stale ({age}): {cause}")
 
     def _warn_if_newer(self, reply: Any) -> None:
-        """Tells the user, at most once, that replies have fields from a newer release."""
-        if not self.has_seen_unknown_fields and has_unknown_fields(reply):
+        """Tells the user, at most once, that replies have fields or enum values from a newer release."""
+        if not self.has_seen_unknown_fields and (has_unknown_fields(reply) or has_unknown_spec_values(reply)):
             self.has_seen_unknown_fields = True
-            self._warn("the response has fields from a newer release, which this client cannot show; upgrade it")
+            self._warn("the response has data from a newer release, which this client cannot show; upgrade it")
 
     def _warn_if_behind(self, address: str, pending_node_count: int) -> None:
         """Tells the user if a reply lacks the latest changes to some nodes, once until the address has caught up."""

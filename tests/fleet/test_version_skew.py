@@ -15,14 +15,21 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 
 from controller.fleet.enrollment import hardware
+from controller.fleet.enrollment.tokens import COLLECTION as TOKENS
 from controller.replica.directory import ReplicaDirectory
 from federation.events import aspects, codec, features
 from federation.events.identifiers import Key, Lane
 from federation.writes.proposal import Proposal
+from souverix.node.main import main as souverix_node
+from souverix.trust.certificates import to_der
 from souverix.v1 import command_pb2, controller_pb2, endorsement_pb2, job_pb2, node_pb2, policy_pb2, replica_pb2
 from souverix.version import VERSION
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import delivered_config
+from tests.fleet.replication import open_conflicts
+from tests.fleet.runtime import run_command
 from tests.fleet.theft import replica_of
+from tools.lab.swtpm import Manufacturer
 
 #: Field 1999 with the value 1.
 FUTURE_FIELD = b"\xf8\x7c\x01"
@@ -141,6 +148,7 @@ def test_a_write_is_rejected_while_one_of_its_recipients_lags(
     root.ctl("set role-binding zone/audit --member user:bob")
     root.ctl("delete role-binding zone/audit")
     assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"))
+    assert "VERSION_SKEW" in get_rejection(root, BIND_AUDITOR.format("zone"), "--dry-run")
 
     root.ctl(BIND_AUDITOR.format("zone"), "--allow-version-skew")  # The root forwards this write.
     assert f'"lagging_controllers": "{zone.id} (0.1.0, level 1)"' in zone.ctl("get audit -o json").out
@@ -177,7 +185,9 @@ def test_a_binding_with_unknown_data_grants_nothing_and_can_be_deleted(fleet: Fl
     write_unvalidated(fleet, Key("global", "bindings/next", aspects.ROLE_BINDING), change)
 
     assert get_rejection(root, "get domain global", user=bob)
-    assert "next" in root.ctl("get role-bindings").out
+    listing = root.ctl("get role-bindings")
+    assert "next" in listing.out
+    assert "newer release" in listing.err
     assert root.attention("UNSUPPORTED_DATA")
 
     root.ctl("delete role-binding global/next")
@@ -255,6 +265,8 @@ def test_an_unknown_event_type_is_replicated_and_still_reported_after_a_restart(
         assert "an unknown event type" in item.cause
         assert not controller.attention("STATE_MISMATCH")
     assert "cannot copy" in get_rejection(root, "set placement edge-7 --domain zone")
+    root.ctl("set placement edge-7 --domain zone --allow-version-skew")
+    assert '"erased_data": "events of unknown types"' in root.ctl("get audit -o json").out
 
 
 def test_each_new_use_of_a_feature_needs_an_override(fleet: Fleet, assign_level_2: Callable[[str], None]) -> None:
@@ -339,3 +351,114 @@ def test_the_event_log_says_that_it_withholds_unknown_fields(fleet: Fleet) -> No
 
     events = fleet.root.api.ListLogEvents(controller_pb2.ListLogEventsRequest()).events
     assert [list(event.withheld_fields) for event in events if event.type == "policy"] == [["unknown_fields"], []]
+
+
+def test_a_site_move_checks_feature_levels_and_unknown_event_types(
+    fleet: Fleet, assign_level_2: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone, region = fleet.root, fleet.add_controller("zone"), fleet.add_controller("region", level="regional")
+    move = "federation move zone --new-parent region --as moved --yes"
+    for domain, recipient in (("region", zone), ("zone", region)):
+        assign_level_2("ROLE_AUDITOR")
+        root.ctl(BIND_AUDITOR.format(domain), "--allow-version-skew")
+        assert f"level 2, but the move would send it to {recipient.id}" in get_rejection(root, move)
+        root.ctl(move, "--dry-run", "--allow-version-skew")
+        root.ctl(f"delete role-binding {domain}/audit")
+    root.ctl(move, "--dry-run")
+
+    assign_level_2("authority")
+    rejection = get_rejection(root, move, "--allow-version-skew")
+    assert "the data of region" in rejection
+    assert "cannot be overridden" in rejection
+
+    assign_level_2("")
+    monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # Field 1023.
+    write_unvalidated(fleet, Key("zone", "policies/planted", codec.UNKNOWN_ASPECTS[Lane.STATE]))
+    assert "cannot copy" in get_rejection(root, move)
+    assert "zone moved under region" in root.ctl(move, "--allow-version-skew").out
+    assert '"erased_data": "events of unknown types"' in root.ctl("get audit -o json").out
+
+
+@pytest.mark.parametrize(
+    ("key", "select"),
+    [
+        (Key("global", "domains/global", aspects.DOMAIN_SPEC), lambda spec: spec.freezes.add()),
+        (Key("global", "nodes/n1", aspects.DESIRED_STATE), lambda spec: spec.constraints),
+        (Key("global", "policies/base", aspects.POLICY), lambda spec: spec.strategy),
+    ],
+    ids=["freeze", "node constraints", "strategy"],
+)
+def test_an_unknown_restriction_holds_back_updates_but_not_rollbacks(fleet: Fleet, key: Key, select: Any) -> None:
+    root, node = fleet.root, fleet.add_node("n1")
+
+    def get_port_after(command: str) -> Any:
+        root.ctl(command)
+        fleet.advance(seconds=30)
+        return delivered_config(node)["port"]
+
+    fleet.add_node("n2")  # Is still soaking at the abort, when n1 has finished and its rollback is not urgent.
+    root.ctl("set desired-state n1 --config app:site=depot")
+    assert get_port_after("create policy global/base --config app:port=1 --yes") == 1
+    assert get_port_after("set policy global/base --config app:port=2 --soak-time 20s --wave id=n1 --yes") == 2
+    write_unvalidated(fleet, key, lambda spec: select(spec).MergeFromString(FUTURE_FIELD))
+
+    assert get_port_after("rollout abort global/base --reason test") == 1
+    assert get_port_after("set policy global/base --config app:port=3 --yes") == 1
+    assert "a newer controller" in root.ctl("rollout status global/base -o json").out
+    assert get_port_after("rollout override global/base --reason urgent") == 3
+
+
+def test_an_unknown_constraint_holds_back_an_unstaged_change(fleet: Fleet) -> None:
+    node, key = fleet.add_node("n1"), Key("global", "domains/global", aspects.DOMAIN_SPEC)
+    fleet.root.ctl("set desired-state n1 --config app:port=1")
+    fleet.advance(seconds=5)
+    write_unvalidated(fleet, key, lambda spec: spec.constraints.MergeFromString(FUTURE_FIELD))
+    fleet.root.ctl("set desired-state n1 --config app:port=2")
+    fleet.advance(seconds=5)
+    assert delivered_config(node)["port"] == 1
+
+    write_unvalidated(fleet, key, lambda spec: spec.DiscardUnknownFields())
+    assert delivered_config(node)["port"] == 2
+
+
+def test_a_conflict_shows_unknown_fields_and_its_resolution_keeps_them(fleet: Fleet) -> None:
+    root, zone, key = fleet.root, fleet.add_controller("zone"), Key("zone", "nodes/n1", aspects.NODE_SPEC)
+    root.ctl("create node n1 --domain zone")
+    fleet.partition(zone)
+    zone.ctl("label node n1 rack=a")
+    fleet.advance(seconds=1)
+    write_unvalidated(fleet, key)
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    [conflict] = open_conflicts(zone)
+
+    assert "#1999" in zone.ctl("describe conflict", conflict.name).out
+    assert "does not support" in get_rejection(zone, "set conflict", conflict.name, "--keep-both")
+    assert "would erase" in get_rejection(zone, "set conflict", conflict.name, "--winner", zone.id)
+    zone.ctl("set conflict", conflict.name, "--winner", root.id)
+    assert FUTURE_FIELD in key.require(replica_of(zone).state).SerializeToString()
+
+
+def test_a_join_token_with_an_unknown_field_enrolls_nothing(fleet: Fleet) -> None:
+    root = fleet.root
+    token = root.create_token("--node", "n1")
+    *_, subject = replica_of(root).state.iter_subjects("global", TOKENS)
+    key = Key("global", subject, aspects.JOIN_TOKEN)
+    write_unvalidated(fleet, key, lambda record: record.spec.MergeFromString(FUTURE_FIELD))
+
+    files = ("--config", fleet.directory / "n1.toml", "--state-dir", fleet.directory / "n1")
+    result = run_command(souverix_node, ("join", token, *files, "--controller", root.address), code=None)
+    assert result.code
+    assert "too old to enforce" in result.err
+
+
+def test_a_tpm_manufacturer_with_an_unknown_field_is_not_trusted(fleet: Fleet) -> None:
+    state, certificate = replica_of(fleet.root).state, fleet.directory / "acme.der"
+    certificate.write_bytes(to_der(Manufacturer().root))
+    fleet.root.ctl("create tpm-manufacturer global/acme --certificates", certificate)
+    subject = f"{aspects.TPM_MANUFACTURER.options.write.collection}/acme"
+    assert hardware.read_manufacturer_cas(state, "global", subject) is not None
+
+    write_unvalidated(fleet, Key("global", subject, aspects.TPM_MANUFACTURER))
+    assert hardware.read_manufacturer_cas(state, "global", subject) is None
+    fleet.root.ctl("delete tpm-manufacturer global/acme")

@@ -45,6 +45,7 @@ from federation.state.conflicts import build_conflict_values, format_value_event
 from federation.state.state import FederationState
 from federation.writes.node_chains import get_next_epoch
 from souverix.internal.v1 import event_pb2, records_pb2
+from souverix.unknown_fields import format_paths, iter_unknown
 from souverix.v1 import conflict_pb2
 
 #: Greater than every timestamp. Subtracting from it sorts the newest first, in the ascending order that
@@ -327,6 +328,8 @@ def _build_value_message(
         remove_invalid(body)
         value.value.SetInParent()  # Distinguishes an empty value from an unknown one.
         value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
+        if unknown_paths := format_paths(iter_unknown(body, enums=False)):
+            value.value["fields_from_newer_release"] = unknown_paths
     return value
 
 

@@ -20,6 +20,7 @@ from controller.features.moves.blockers import (
 from controller.features.moves.effects import NodeChange, NodeChangePreview, describe_effects
 from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
+from controller.features.moves.skew import check_move_skew, find_transfers
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import is_known_domain
@@ -80,11 +81,13 @@ class MoveService(ServicePart):
             stranded_nodes = await scan_nodes(
                 state, source, lambda scan, subjects: find_stranded_nodes(scan, source, subjects)
             )
+        transfers = await find_transfers(state, move)
 
         def decide(context: WriteContext) -> None:
             self._check_ids(move)
             if problems := list(self._find_blockers(move, changes, stranded_nodes, context.proposal.wall_ms)):
                 raise WrongState(f"cannot move {source}: {'; '.join(problems)}", domain=source)
+            context.add_audit_details(check_move_skew(state, move, transfers, has_override=caller.allows_version_skew))
             if self._replica.credentials is not None:
                 move.authority = to_der(published_cas(state, source)[0])
             moves.start_move(context.proposal, move)

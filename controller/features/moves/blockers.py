@@ -17,7 +17,6 @@ from controller.fleet.state_view import StateView, exists, summarize_names
 from controller.fleet.trust import trust_on_path
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.aspects import ACTUAL_STATE, COMMAND, LIFECYCLE, PLACEMENT
-from federation.events.features import PLACEHOLDER_ASPECTS
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.moves import moves_in_domain, read_reply
 from federation.state.scan import StateScan
@@ -68,8 +67,6 @@ def find_move_blockers(
             f"{restricted_by} restricts the observations of {source}, so they cannot be copied (clear its "
             "restricted_data first)"
         )
-    if any(state.digests.has_values(source, aspect) for aspect in PLACEHOLDER_ASPECTS):
-        yield f"{source} has events from a newer release, which cannot be copied (upgrade {state.controller} first)"
     if commands := list(_find_unfinished_commands(state, source, now_ms)):
         yield (
             f"unfinished commands {summarize_names(commands, MAX_LISTED_IDS)} would be lost (wait for them, or "

@@ -36,6 +36,7 @@ from controller.fleet.state_view import StateView
 from controller.readmodel.filter import build_rollout_filter
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.snapshot import Snapshot, is_one_of
+from federation.events.features import is_understood
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses
 from souverix.internal.v1.records_pb2 import CanaryCandidate, WaveWait
 from souverix.v1 import node_pb2
@@ -404,6 +405,8 @@ class RolloutNodes:
         )
         if not is_rollback:
             can_update &= self._condition(snapshot, rows) | selection.flag_mask("is_broken")[group]
+            if not restrictions.has_exception:
+                can_update &= _has_supported_constraints(snapshot, rows)
         can_assign_revision = not check_levels(without_windows(levels), snapshot.now_ms).reasons
         return np.where(selection.flag_mask("needs_update")[group], can_update, can_assign_revision)
 
@@ -555,3 +558,12 @@ def _classify_for_job(rollout: Rollout, assignment: Assignment, *, is_selected: 
 def _classify_by_step(step: Step) -> NodeClass:
     wave = _BY_ID if step.is_wave_by_id else step.wave
     return NodeClass(_STEP_STATES[step.state], wave, step.state in UNAVAILABLE)
+
+
+def _has_supported_constraints(snapshot: Snapshot, rows: Rows) -> Mask:
+    """Returns a mask of the nodes whose own constraints have no settings from a newer release."""
+    values, codes = snapshot.columns.values["constraints"].values, snapshot.column("constraints", rows)
+    supported = [
+        code for code in np.unique(codes).tolist() if is_understood(node_pb2.Constraints.FromString(values[code]))
+    ]
+    return np.isin(codes, supported)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from controller.fleet.assignment.rules import id_or_empty
+from controller.fleet.desired.change_rules import ConstraintLevel, describe_unsupported
 from controller.fleet.revisions.decisions import DecisionLog, RolloutId
 from controller.fleet.revisions.history import PolicyHistory, get_policy_for_key, read_policy_history
 from controller.fleet.revisions.holds import is_manual
@@ -12,9 +13,11 @@ from controller.fleet.rollouts import gates, jobs
 from controller.fleet.rollouts.domain_rollouts import DomainRollout
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions, parse_exception_subject
 from controller.fleet.state_view import StateView
+from federation.events.features import is_understood
 from federation.events.identifiers import Key
 from souverix.internal.v1.records_pb2 import DomainRolloutRecord
 from souverix.internal.v1.revisions_pb2 import RolloutStop
+from souverix.v1.node_pb2 import Constraints
 from souverix.v1.rollout_pb2 import RolloutStrategy
 
 
@@ -112,12 +115,19 @@ def get_step_restrictions(
 
     `now_ms` is the current time in milliseconds since the epoch, which determines whether an exception applies.
     """
-    domain, history = rollout.domain_rollout.domain, rollout.history
+    domain, name, history = rollout.domain_rollout.domain, rollout.domain_rollout.name, rollout.history
     if job := rollout.job:
-        return jobs.get_job_restrictions(state_view, job, domain, now_ms)
-    if history is None or history.target is None or is_rollback:
-        return get_restrictions(state_view, domain, rollout.domain_rollout.name, now_ms)
-    return gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
+        restrictions = jobs.get_job_restrictions(state_view, job, domain, now_ms)
+    elif history is None or history.target is None or is_rollback:
+        return get_restrictions(state_view, domain, name, now_ms)
+    else:
+        restrictions = gates.get_revision_restrictions(state_view, history.target, domain, now_ms)
+    if not restrictions.has_exception:
+        blockers = describe_unsupported(restrictions.levels)
+        if not is_understood(rollout.strategy):  # For example, the strategy could require a second approval.
+            blockers.append("the rollout strategy needs a newer controller")
+        restrictions.levels.extend(ConstraintLevel(name, Constraints(), blocker=blocker) for blocker in blockers)
+    return restrictions
 
 
 def _build_policy_rollout(domain_rollout: DomainRollout, history: PolicyHistory) -> Rollout:

@@ -65,7 +65,7 @@ def _check_rollout(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict
             return ChangeVerdict(("the rollout is paused",), None)
     elif history is None or step.revision != id_or_empty(history.stable):
         return ChangeVerdict(("the revision was aborted or replaced",), None)
-    return check_constraints(node, step.source, now_ms)
+    return check_constraints(node, step, now_ms)
 
 
 def undo_step(node: AssignedNode, step: Step, now_ms: int) -> None:
@@ -99,14 +99,17 @@ def _check_job(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
     if job.decisions.has_abort or job.decisions.is_paused:
         state = "aborted" if job.decisions.has_abort else "paused"
         return ChangeVerdict((f"the job is {state}",), None)
-    verdict = check_constraints(node, job.name, now_ms)
+    verdict = check_constraints(node, step, now_ms)
     return ChangeVerdict(verdict.reasons, min(verdict.until_ms or job.expire_ms, job.expire_ms))
 
 
-def check_constraints(node: AssignedNode, source: str, now_ms: int) -> ChangeVerdict:
-    """Checks the freezes and constraints that apply to the policy or job `source`, which may have an exception."""
-    levels, exception_end_ms = get_restrictions(node.state_view, node.domain, source, now_ms)
+def check_constraints(node: AssignedNode, step: Step, now_ms: int) -> ChangeVerdict:
+    """Checks the freezes and constraints that apply to a step's policy or job, which may have an exception."""
+    levels, exception_end_ms = get_restrictions(node.state_view, node.domain, step.source, now_ms)
     if exception_end_ms is None:
-        return check_change_allowed(node.state_view, node.domain, node.subject, node.desired, now_ms)
+        is_rollback = step.source in node.assignments.histories and _is_rollback(node, step)
+        return check_change_allowed(
+            node.state_view, node.domain, node.subject, node.desired, now_ms, is_rollback=is_rollback
+        )
     reasons, until_ms = check_levels(levels, now_ms)
     return ChangeVerdict(reasons, min(until_ms or exception_end_ms, exception_end_ms))

@@ -242,7 +242,7 @@ class _StepTracker:
         is_late = self._now_ms >= step.start_time.ToMilliseconds() + min(evidence.REACTION_MS, timeout_ms)
         if not (is_late and self._is_untouched(step)):
             return False
-        verdict = check_constraints(self._node, step.source, self._now_ms)
+        verdict = check_constraints(self._node, step, self._now_ms)
         if verdict.until_ms is not None:
             self._deadlines_ms.append(verdict.until_ms + 1)
         return bool(verdict.reasons)

@@ -18,6 +18,7 @@ from controller.fleet.domain_rules import path_to
 from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import StateView
 from federation.events.aspects import DOMAIN_SPEC, LINK_STATE
+from federation.events.features import is_understood
 from souverix.settings.time_windows import parse_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
@@ -129,6 +130,18 @@ def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdic
     return ChangeVerdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
 
+def describe_unsupported(levels: Iterable[ConstraintLevel]) -> list[str]:
+    """Returns a reason to wait for each level that has settings from a newer release, which could forbid a change.
+
+    Time never ends this wait, so it must not apply to rollbacks or to changes in progress.
+    """
+    return [
+        f"{level.name} has constraints or freezes that need a newer controller"
+        for level in levels
+        if not all(map(is_understood, (level.constraints, *level.freezes)))
+    ]
+
+
 def check_change_allowed(
     state_view: StateView,
     domain: str,
@@ -139,6 +152,7 @@ def check_change_allowed(
     *,
     has_started: bool = False,
     obeys_windows: bool = True,
+    is_rollback: bool = False,
 ) -> ChangeVerdict:
     """Checks whether a change to a node may start.
 
@@ -150,6 +164,7 @@ def check_change_allowed(
         domain_levels: The domain constraints to apply. Defaults to `get_inherited_constraints`.
         has_started: Whether the change is already in progress, in which case it may continue until the window closes.
         obeys_windows: If false, maintenance windows are ignored.
+        is_rollback: Whether the change is the rollback after an abort, which unsupported settings do not delay.
     """
     node_level = ConstraintLevel(effective.decided_by.get("constraints", ""), effective.desired.constraints)
     levels = [*(get_inherited_constraints(state_view, domain) if domain_levels is None else domain_levels), node_level]
@@ -175,6 +190,8 @@ def check_change_allowed(
         until_ms = next_period.end_ms - update_duration_s * 1000
     link = LINK_STATE.read(state_view, domain, subject) or connectivity_pb2.LinkState()
     unmet_conditions = [*_unmet_conditions(levels, report.runtime, link.mode)]
+    if not (has_started or is_rollback):
+        unmet_conditions += describe_unsupported(levels)
     return ChangeVerdict((*reasons, *unmet_conditions), None if unmet_conditions else until_ms)
 
 

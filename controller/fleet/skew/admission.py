@@ -13,7 +13,7 @@ For example, with a role of level 2 and a zone at level 1:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from controller.fleet.skew.builds import read_build
@@ -67,6 +67,35 @@ def find_lagging_controllers(
     return {controller: build for controller, build in builds.items() if not build or build.feature_level < level}
 
 
+def require_override(errors: Iterable[VersionSkew], *, has_override: bool) -> dict[str, str]:
+    """Raises the first of `errors`, unless the caller overrides them. Returns the audit details of the override."""
+    details: dict[str, str] = {}
+    for error in errors:
+        if not has_override:
+            raise error
+        details |= {name: value for name, value in error.metadata.items() if name not in ("domain", "next_step")}
+    return details
+
+
+def build_incomplete_move_error(controller: str, domain: str, subject: str) -> VersionSkew:
+    """Builds the error for a move that would leave events of unknown types behind.
+
+    Callers must allow an override, because a compromised controller can write a type that no release will ever know.
+    """
+    return VersionSkew(
+        f"cannot move {subject}: it has events from a newer release, which {controller} cannot copy",
+        domain=domain,
+        erased_data="events of unknown types",
+        next_step=f"upgrade {controller}, or pass --allow-version-skew to leave these events behind",
+    )
+
+
+def format_builds(builds: Mapping[str, Build | None]) -> str:
+    """Lists controllers with their builds, or returns an empty string if there are none."""
+    names = [f"{name} ({format_build(build) if build else 'version unknown'})" for name, build in builds.items()]
+    return summarize_names(sorted(names), MAX_NAMES)
+
+
 class VersionSkewChecker:
     """Checks the events of one request. Reads a domain's recipients once, however many items the request has."""
 
@@ -92,12 +121,8 @@ class VersionSkewChecker:
             _check_core_event(change.key, self._get_lagging)
         if _is_deletion(proposal, keys):
             return {}  # A deletion can withdraw access, and is how an operator gets rid of unsupported data.
-        details: dict[str, str] = {}
-        for error in (*_find_erasures(proposal, changes), *_find_unsupported_features(changes, self._get_lagging)):
-            if not self._has_override:
-                raise error
-            details |= {name: value for name, value in error.metadata.items() if name not in ("domain", "next_step")}
-        return details
+        errors = (*_find_erasures(proposal, changes), *_find_unsupported_features(changes, self._get_lagging))
+        return require_override(errors, has_override=self._has_override)
 
     def _get_lagging(self, domain: str, level: int) -> str:
         if (domain, level) not in self._lagging:
@@ -191,5 +216,4 @@ def _describe_lagging(proposal: Proposal, domain: str, level: int, own_build: Bu
         lagging |= {controller: build for controller, build in related.items() if controller in upstream}
         if record.controller:
             lagging[record.controller] = None
-    names = [f"{name} ({format_build(build) if build else 'version unknown'})" for name, build in lagging.items()]
-    return summarize_names(sorted(names), MAX_NAMES)
+    return format_builds(lagging)

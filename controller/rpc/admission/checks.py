@@ -12,11 +12,12 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.graph.vertices import DOMAINS, NODES, edge_endpoints
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, allowed_transitions, get_lifecycle_stage
+from controller.fleet.skew.admission import build_incomplete_move_error, require_override
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.replica.node_rules import require_node
 from controller.rpc.admission.change import RecordChange
-from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, VersionSkew, WrongState
+from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from federation.events.features import PLACEHOLDER_ASPECTS
 from souverix.internal.v1 import records_pb2
@@ -109,14 +110,11 @@ def check_move(change: RecordChange[records_pb2.Placement]) -> None:
 
 
 def check_move_is_complete(change: RecordChange[records_pb2.Placement]) -> None:
-    """Raises `VersionSkew` if a moving node has events of unknown types, which the move would leave behind."""
+    """Raises `VersionSkew` if a move would leave a node's events of unknown types behind without an override."""
     state, (domain, subject, _) = change.after.state, change.key
     if change.new_value.domain != domain and not PLACEHOLDER_ASPECTS.isdisjoint(state.table.peek(domain, subject)):
-        raise VersionSkew(
-            f"cannot move {subject}: it has events from a newer release, which {state.controller} cannot copy",
-            domain=domain,
-            next_step=f"upgrade {state.controller}",
-        )
+        error = build_incomplete_move_error(state.controller, domain, subject)
+        change.context.add_audit_details(require_override([error], has_override=change.caller.allows_version_skew))
 
 
 def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:

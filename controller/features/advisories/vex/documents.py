@@ -19,6 +19,7 @@ from controller.features.advisories.vex.statements import VexStatement, build_ma
 from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.trust import SupplyTrust
+from federation.events.features import is_understood
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.documents import BadDocument, read_json
@@ -108,6 +109,10 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
         status.problem = str(error)
     status.signers.extend(dict.fromkeys(signature.signer.name for signature in signers))
     recheck_times_ms += [signature.expire_ms for signature in signers if signature.expire_ms is not None]
+    if signers and not is_understood(spec):
+        # An unknown field could narrow the document. The other statements stay, because they can end a suppression.
+        identified_statements = [statement for statement in identified_statements if not statement.suppresses]
+        status.problem = "it has settings from a newer release, so it suppresses nothing at this controller"
     by_id: dict[str, list[VexStatement]] = {}
     for statement in identified_statements if signers else ():
         if statement.suppresses and statement.time_ms > now_ms:

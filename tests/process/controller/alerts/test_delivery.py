@@ -106,6 +106,14 @@ async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(root: Cont
     assert ended["data"] == began["data"]
 
 
+async def test_webhook_starts_over_after_a_record_in_another_format(root: Controller, hook: WebhookReceiver) -> None:
+    await DurableRecord(root.replica.log, root.replica.journal(), "webhook/oncall").store(b"\xff")
+    await create_nodes(root, "n1")
+    await write_link_state(root, "n1", DISCONNECTED)
+    async with run_webhook(root, hook):
+        await until(lambda: types(hook) == ["started"])
+
+
 async def test_new_leader_reports_resolved_items_without_sending_duplicates(
     root: Controller, hook: WebhookReceiver
 ) -> None:

@@ -16,6 +16,7 @@ import pytest
 from controller.features import audit
 from controller.features.advisories.feeds.live import LiveFeeds
 from controller.features.advisories.vex import api
+from controller.features.advisories.vex.live import DOCUMENT, EXEMPTION
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.console.resources.actions import build_resource_action
@@ -364,3 +365,29 @@ async def test_large_vendor_document_is_accepted_and_replicated(tmp_path: Path) 
         assert (await declare(root, "k3s", spec)).statement_count == 4001
         await transfer_bundle(root, zone)
         assert await wait_for_suppressed_nodes(zone)
+
+
+async def test_records_with_unknown_fields_suppress_nothing_but_still_end_suppressions(root: Controller) -> None:
+    async def add_unknown_field(kind: Any, id_: str) -> None:
+        key = Key("global", f"{kind.collection}/{id_}", kind.aspect)
+        spec = key.require(root.state)
+        spec.MergeFromString(b"\xf8\x7c\x01")  # Field 1999.
+        await write_record(root, key, spec)
+
+    await add_host(root, "host")
+    await learn(root)
+    await verify_controller(root, vendor_signer())
+    await exempt(root, exemption_spec())
+    assert await wait_for_suppressed_nodes(root)
+    await add_unknown_field(EXEMPTION, "e")
+    assert not await wait_for_suppressed_nodes(root)
+
+    await declare(root, "newer", signed_vex(openvex(LOGGER)))
+    await add_unknown_field(DOCUMENT, "newer")
+    assert not await wait_for_suppressed_nodes(root)
+
+    await declare(root, "known", signed_vex(openvex(LOGGER)))
+    assert await wait_for_suppressed_nodes(root)
+    await declare(root, "correction", signed_vex(openvex(LOGGER, status="affected")))
+    await add_unknown_field(DOCUMENT, "correction")
+    assert not await wait_for_suppressed_nodes(root)
