@@ -81,7 +81,7 @@ def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -
         return None
     if author.client in (APPLY_CLIENT, TAKE_OVER_CLIENT):
         return _derive_applied(proposal, key, body, author)
-    siblings = (write for each in keys for write in proposal.siblings(each))
+    siblings = (write for resource_key in keys for write in proposal.siblings(resource_key))
     if not any(write.event().HasField("provenance") for write in siblings):
         return None
     change = Provenance.Change(
@@ -94,26 +94,26 @@ def derive_provenance(proposal: Proposal, key: Key, body: Any, author: Author) -
 
 def read_apply_status(state_view: StateView, key: Key) -> ApplyStatus | None:
     """Returns the status of the resource that `key` belongs to, or None if it is unmanaged and has no conflict."""
-    values = [(each, state_view.siblings(each)) for each in _get_resource_keys(key)]
+    values = [(resource_key, state_view.siblings(resource_key)) for resource_key in _get_resource_keys(key)]
     return build_apply_status(state_view, values)
 
 
 def build_apply_status(state_view: StateView, values: Iterable[tuple[Key, Siblings]]) -> ApplyStatus | None:
     """Like `read_apply_status`, for a resource whose concurrent values have already been read."""
     status, rank = ApplyStatus(), committed_state(state_view).rank
-    for each, siblings in values:
-        if each.aspect != EXISTENCE and each.aspect not in _RESOURCE_ASPECTS:
+    for resource_key, siblings in values:
+        if resource_key.aspect != EXISTENCE and resource_key.aspect not in _RESOURCE_ASPECTS:
             continue
         if any(write.event().HasField("provenance") for write in siblings):
             status.managed = True
-            status.manual_changes.extend(map(_to_message, _read_changes(state_view.winner(each))))
-        for write in conflicting_writes(each, siblings, rank):
+            status.manual_changes.extend(map(_to_message, _read_changes(state_view.winner(resource_key))))
+        for write in conflicting_writes(resource_key, siblings, rank):
             own_reasons = (change.reason for change in _read_changes(write)[-1:] if change.principal == write.principal)
             status.manual_changes.add(
                 principal=write.principal,
                 reason=next(own_reasons, ""),
-                change_time=get_effective_time(state_view, each, write),
-                fields=[] if each.aspect == EXISTENCE else [_get_root(each)],
+                change_time=get_effective_time(state_view, resource_key, write),
+                fields=[] if resource_key.aspect == EXISTENCE else [_get_root(resource_key)],
                 conflict=True,
             )
     return status if status.ByteSize() else None
@@ -166,7 +166,7 @@ def _derive_manual(proposal: Proposal, key: Key, body: Any, change: Provenance.C
     old, new = _read_fields(key, winner and winner.body()), _read_fields(key, body)
     paths = set(changed_fields(old, new))
     earlier = _read_changes(winner)
-    applied = {path: digest for each in earlier for path, digest in each.applied_digests.items()}
+    applied = {path: digest for record in earlier for path, digest in record.applied_digests.items()}
     changes = _without_fields(earlier, paths)
     # A conflict resolution that keeps a losing manual change is attributed to that change's author.
     for loser in proposal.siblings(key):
@@ -195,7 +195,7 @@ def _get_resource_keys(key: Key) -> list[Key]:
     aspect = key.aspect
     if aspect == EXISTENCE:
         aspect, *_ = _ASPECTS_BY_COLLECTION.get(key.subject.partition("/")[0], (aspect,))
-    return [Key(key.domain, key.subject, each) for each in _RESOURCE_ASPECTS.get(aspect, ())]
+    return [Key(key.domain, key.subject, resource_aspect) for resource_aspect in _RESOURCE_ASPECTS.get(aspect, ())]
 
 
 def _find_deletions(state_view: StateView, key: Key) -> list[ManualChange]:

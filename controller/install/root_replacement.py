@@ -98,8 +98,8 @@ class KeyReplacement:
             files = [store.tls_files]
             if config.tls is not None and config.tls.files is not None:
                 files.append(config.tls.files)
-            old_chain = _read_first([each.certificate for each in files])
-            roots = _read_first([each.roots for each in files])
+            old_chain = _read_first([tls.certificate for tls in files])
+            roots = _read_first([tls.roots for tls in files])
             ca_key = self._generate_ca_key()
         genesis = self._grant(signer.public_key, known)
         generation = genesis.key.first_incarnation
@@ -128,7 +128,7 @@ class KeyReplacement:
         record, previous = self._root_key_file.with_name(LAST_GENESIS_FILE), list(known)
         with suppress(FileNotFoundError):
             previous.append(read_genesis(record.read_bytes()))
-        rotations = max(self._rotations, *(each.rotations for each in previous), key=len)
+        rotations = max(self._rotations, *(prior.rotations for prior in previous), key=len)
         genesis = create_later_genesis(
             self._root_key, public_key, previous, wall_clock_ms(), rotations, revokes_former_keys=True
         )

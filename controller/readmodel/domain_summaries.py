@@ -50,8 +50,8 @@ class DomainTree:
     def sort_keys(self, domain: str) -> Mapping[str, str]:
         """Returns the `tree_sort_key` of each domain in a subtree, in ascending order."""
         if domain not in self._sort_keys:
-            pairs = sorted((tree_sort_key(self._state, each), each) for each in self.subtree(domain))
-            self._sort_keys[domain] = {each: key for key, each in pairs}
+            pairs = sorted((tree_sort_key(self._state, member), member) for member in self.subtree(domain))
+            self._sort_keys[domain] = {member: key for key, member in pairs}
         return self._sort_keys[domain]
 
     def subtree(self, domain: str) -> list[str]:

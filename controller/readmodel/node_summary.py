@@ -284,8 +284,8 @@ def hash_text(text: str) -> int:
 def hash_blob_references(inventories: Sequence[observation_pb2.Inventory]) -> int:
     """Hashes the blob references of a node's concurrent inventories, which start with the winner. 0 means none."""
     references = [
-        [(blob.name, blob.digest, [chunk.digest for chunk in blob.chunks]) for blob in each.blobs]
-        for each in inventories
+        [(blob.name, blob.digest, [chunk.digest for chunk in blob.chunks]) for blob in inventory.blobs]
+        for inventory in inventories
     ]
     return hash_text(repr([references[0], *sorted(references[1:])])) if any(references) else 0
 

@@ -147,7 +147,7 @@ class GroupIndex:
         outlines = [columns.values["steps"].values[code] for code in step_codes.tolist()]
 
         def has_step_in(states: frozenset[int]) -> Mask:
-            has_step = (not states.isdisjoint(_list_step_states(each)) for each in outlines)
+            has_step = (not states.isdisjoint(_list_step_states(outline)) for outline in outlines)
             return np.fromiter(has_step, np.bool_)[step_indexes]
 
         health = columns.column("health", rows)

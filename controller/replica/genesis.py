@@ -68,7 +68,7 @@ def create_later_genesis(
             key_id=compute_key_id(public_key),
             public_key=public_key,
         ),
-        previous_hashes=list(dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))),
+        previous_hashes=list(dict.fromkeys(digest for prior in previous for digest in list_genesis_hashes(prior))),
         rotations=rotations,
         revokes_former_keys=revokes_former_keys,
     )

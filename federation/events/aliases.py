@@ -65,9 +65,9 @@ def protect(
         wall_ms: The current time, which makes a new alias harder to predict.
     """
     origin, sequence = dot
-    own = [each for each in (*known, *context) if each.origin == origin or _is_alias_of(each.origin, origin)]
-    claimed = {each.origin for each in own if each.sequence >= sequence}
-    aliases = {each.origin for each in own} - {origin} - claimed
+    own = [cited for cited in (*known, *context) if cited.origin == origin or _is_alias_of(cited.origin, origin)]
+    claimed = {cited.origin for cited in own if cited.sequence >= sequence}
+    aliases = {cited.origin for cited in own} - {origin} - claimed
     if not (claimed or aliases):
         return context
     nonce = hashlib.sha256(repr((dot, known, wall_ms)).encode()).hexdigest()[:_NONCE_DIGITS]

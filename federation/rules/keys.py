@@ -180,7 +180,9 @@ class KeyRing:
     def find_replaced_keys(self, controller: str, domain: str, key_id: str) -> set[str]:
         """Returns the IDs of the keys that the grant of `key_id` allows it to retire."""
         grants = self._grants.get((controller, key_id), {}).values()
-        return {each for grant in grants if grant.domain == domain for each in grant.replaced_key_ids} - {key_id}
+        return {replaced for grant in grants if grant.domain == domain for replaced in grant.replaced_key_ids} - {
+            key_id
+        }
 
     def is_retired(self, controller: str, domain: str, key_id: str) -> bool:
         """Returns whether the controller of `domain` has recorded the final positions of this key."""

@@ -204,7 +204,7 @@ class StreamRestrictions:
 
     def revoked_incarnation(self, controller: str) -> str:
         """Returns the highest revoked incarnation of a controller, or an empty string."""
-        return max((each.incarnation for each in self._list_in_own_domain(controller)), default="")
+        return max((revocation.incarnation for revocation in self._list_in_own_domain(controller)), default="")
 
     def count_revoked_generations(self, controller: str) -> int:
         """Returns how often a controller was revoked. Several revocations of one key generation count once."""
@@ -224,12 +224,12 @@ class StreamRestrictions:
 
     def count_revocations(self, controller: str, generation: str) -> int:
         """Returns the number of distinct revocations that cover a key generation."""
-        return sum(generation <= each.incarnation for each in self._list_in_own_domain(controller))
+        return sum(generation <= revocation.incarnation for revocation in self._list_in_own_domain(controller))
 
     def _list_in_own_domain(self, controller: str) -> list[_Revocation]:
         """Returns a controller's revocations, except those that an unrelated controller wrote in its own subtree."""
         revocations = self._revocations.get(controller, ())
-        return [each for each in revocations if self._keys.may_serve(controller, each.domain)]
+        return [revocation for revocation in revocations if self._keys.may_serve(controller, revocation.domain)]
 
     def list_revoked_generations(self) -> list[tuple[str, str]]:
         """Returns the domain and the last incarnation of each revoked key generation, sorted."""

@@ -210,8 +210,8 @@ class ValidityChecker:
             for stream in discovered.contradicted
             if discovered.truncations == preloaded.truncations
             and not any(
-                each.controller == stream.origin.controller and each.incarnation >= stream.origin.incarnation
-                for each in revocations
+                revoked.controller == stream.origin.controller and revoked.incarnation >= stream.origin.incarnation
+                for revoked in revocations
             )
         }
         return KnownInvalidations(self.discovered.records, contradicted_streams, self.discovered.truncations)

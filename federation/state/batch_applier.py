@@ -115,7 +115,7 @@ class BatchApplier:
             for batch, write in islice(events, MAX_LOOKAHEAD_EVENTS)
             if write.aspect == AUTHORITY and not write.term and (limit is None or write.sequence <= limit.last)
         ]
-        is_discarded = any(each.discards for each in self.validity.restrictions.decisions(stream))
+        is_discarded = any(decision.discards for decision in self.validity.restrictions.decisions(stream))
         if not declarations or is_discarded or self._check_declaration(stream, *declarations[-1]):
             return False
         self.authority.put(declarations[-1][1].body())

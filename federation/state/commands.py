@@ -301,9 +301,9 @@ class CommandTable:
             if subject in seen:
                 continue
             current = [
-                each
+                position
                 for domain in domains.intersection(self.find_domains(subject))
-                for each in _list_positions(subject, self.get_aspects(domain, subject), node)
+                for position in _list_positions(subject, self.get_aspects(domain, subject), node)
             ]
             if position in current:  # Otherwise, the record has been superseded.
                 seen.add(subject)

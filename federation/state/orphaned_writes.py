@@ -32,18 +32,18 @@ class OrphanedWrites(dict[Key, Siblings]):
         if key.aspect.grow_only:
             return merged
         orphans = self.get(key, ())
-        is_cyclic = any(supersedes(each.context, previous[0]) for each in previous[1:])
-        if not (orphans or is_cyclic) and all(_is_consistent(each, write) for each in previous):
+        is_cyclic = any(supersedes(other.context, previous[0]) for other in previous[1:])
+        if not (orphans or is_cyclic) and all(_is_consistent(other, write) for other in previous):
             return merged
-        if any(_subsumes(each, write) for each in (*previous, *orphans)):
+        if any(_subsumes(other, write) for other in (*previous, *orphans)):
             return previous
-        others = [each for each in (*previous, *orphans) if not _subsumes(write, each)]
-        values = tuple(each for each in previous if not (is_cyclic or supersedes(write.context, each)))
-        if not any(supersedes(each.context, write) for each in others):
+        others = [other for other in (*previous, *orphans) if not _subsumes(write, other)]
+        values = tuple(other for other in previous if not (is_cyclic or supersedes(write.context, other)))
+        if not any(supersedes(other.context, write) for other in others):
             values += (write,)
         values = values or (*others, write)
-        dots = {each.dot for each in values}
-        remaining = tuple(sorted(each for each in (*others, write) if each.dot not in dots))
+        dots = {other.dot for other in values}
+        remaining = tuple(sorted(other for other in (*others, write) if other.dot not in dots))
         if remaining != orphans:
             self.change_count += 1
             if remaining:

@@ -47,7 +47,7 @@ class PreemptedWrites(dict[Key, Siblings]):
     def record_applied(self, key: Key, write: Write) -> None:
         """Forgets the writes that the local `write` repeats or supersedes."""
         pending = self.pop(key, ())
-        if remaining := tuple(each for each in pending if not covers(write.context, each.dot)):
+        if remaining := tuple(preempted for preempted in pending if not covers(write.context, preempted.dot)):
             self[key] = remaining
 
     def forget_before(self, incarnation: str) -> None:

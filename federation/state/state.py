@@ -356,7 +356,7 @@ class FederationState:
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
             self.reappend_queue.start(commit.offset)
-            self.voided.finish_dropped(stream_from_message(each.stream) for each in repair.truncations)
+            self.voided.finish_dropped(stream_from_message(truncation.stream) for truncation in repair.truncations)
             applied_commit.authority_changed = True
         if repair.HasField("reappended"):
             self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)
@@ -512,11 +512,11 @@ class FederationState:
         is_replaced_locally = stream.origin.controller == self.controller and merged[-1] in siblings
         if is_replaced_locally or key.aspect in ACCUMULATING_ASPECTS:
             return
-        dropped = [each for each in merged if each.origin.controller == self.controller and each not in siblings]
+        dropped = [value for value in merged if value.origin.controller == self.controller and value not in siblings]
         if not dropped:
             return
-        origin = max(each.origin for each in dropped)
-        writes = tuple(each for each in dropped if each.origin == origin)
+        origin = max(value.origin for value in dropped)
+        writes = tuple(value for value in dropped if value.origin == origin)
         is_genuine = is_cited(key, writes, siblings, self.streams)
         if not is_genuine and origin.incarnation == self.get_own_incarnation():
             self.preempted_writes[key] = (*self.preempted_writes.get(key, ()), *writes)

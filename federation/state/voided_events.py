@@ -178,7 +178,7 @@ class VoidedEvents:
         """Restores everything from a checkpoint."""
         self.events.restore(stored.events)
         self.grants.update(stored.grants)
-        self.copies.update((each.domain, list(each.membership_copies)) for each in stored.copies)
+        self.copies.update((entry.domain, list(entry.membership_copies)) for entry in stored.copies)
         self._revisions.update(stored.revisions)
         for entry in stored.streams:
             stream = stream_from_message(entry.stream)

@@ -36,7 +36,7 @@ def _find_last_before(state: FederationState, stream: StreamId, time_ms: int) ->
     while low < high:
         middle = (low + high) // 2
         batch = yield from read_batch(index, stream, index.last_sequence(middle))
-        if earlier := [each.last_sequence for each in batch.arrivals if each.time_ms < time_ms]:
+        if earlier := [arrival.last_sequence for arrival in batch.arrivals if arrival.time_ms < time_ms]:
             sequence, low = max(sequence, min(max(earlier), batch.signature.sequence)), middle + 1
         else:
             high = middle

@@ -247,7 +247,7 @@ class BundleForkDetector:
         lost_streams = self._heads.keys() - self._versions.keys()
         if self._peer_is_parent:
             own = self._scope.own_domain, self._scope.own_controller
-            lost_streams = {each for each in lost_streams if (each.domain, each.origin.controller) == own}
+            lost_streams = {stream for stream in lost_streams if (stream.domain, stream.origin.controller) == own}
         return self._contradicts_parent or any(
             stream.lane is Lane.CONTROL and self._state.limit(stream) is None and self._scope.is_shared(stream.domain)
             for stream in lost_streams

@@ -305,7 +305,7 @@ def compare(
     old_keys: dict[PeerPosition, str] = {}
     if not peer_is_parent:
         verified_keys = yield from _verify_positions(state, diverged_positions)
-        unverified = [each for each in diverged_positions if each not in verified_keys]
+        unverified = [position for position in diverged_positions if position not in verified_keys]
         result.peer_truncations = yield from _find_forged_forks(state, unverified)
         diverged_positions = list(verified_keys)
         old_keys = {

@@ -127,7 +127,7 @@ class _JoinedBatch:
         part = _JoinedBatch(self.stream, self.first_sequence, split.signature, self.events[: split.events], split.size)
         self.first_sequence += split.events
         if self.arrivals is not None:
-            count = sum(each.last_sequence < self.first_sequence for each in self.arrivals)
+            count = sum(arrival.last_sequence < self.first_sequence for arrival in self.arrivals)
             part.arrivals, self.arrivals = self.arrivals[:count], self.arrivals[count:]
         self.events = self.events[split.events :]
         self.size -= split.size

@@ -116,5 +116,5 @@ def _find_blocking_keys(state: FederationState, identity: Identity, incarnation:
     return {
         key_id
         for key_id in (stream_state.find_key_ends() if stream_state else ())
-        if any(each < incarnation for each in state.keys.list_retiring_incarnations(controller, domain, key_id))
+        if any(retiring < incarnation for retiring in state.keys.list_retiring_incarnations(controller, domain, key_id))
     }

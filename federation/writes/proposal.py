@@ -421,7 +421,7 @@ class Proposal:
         seen_sequences = {dot.origin: dot.sequence for dot in dropped_write.context}
         if seen_sequences.get(dropped_write.origin, 0) > common_sequence:
             seen_sequences[dropped_write.origin] = common_sequence
-            reappended = sorted(each.sequence for each in siblings if each.origin == self._origin)
+            reappended = sorted(sibling.sequence for sibling in siblings if sibling.origin == self._origin)
             concurrent_count = self.state.reappend_queue.count_concurrent(stream, dropped_write)
             if supersedes_reappended and len(reappended) > concurrent_count:
                 seen_sequences[self._origin] = reappended[-1 - concurrent_count]

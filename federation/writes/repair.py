@@ -113,7 +113,7 @@ def reappend_preempted(proposal: Proposal) -> None:
             return
         values = proposal.siblings(Key(stream.domain, write.subject, write.aspect))
         # An earlier request in this commit may have replaced the write.
-        if not any(each.origin == write.origin and covers(each.context, write.dot) for each in values):
+        if not any(value.origin == write.origin and covers(value.context, write.dot) for value in values):
             copy = write._replace(context=context_after((write,)))
             proposal.reappend(stream, copy, write.sequence, supersedes_reappended=False)
 

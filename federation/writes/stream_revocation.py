@@ -247,7 +247,7 @@ def build_planned_grant(proposal: Proposal, controller: str, domain: str, public
     """
     state, keys = proposal.state, proposal.state.keys
     granted = keys.list_key_ids(controller, domain)
-    replaced = [each for each in granted if not keys.is_revoked(controller, domain, each, state.authority)]
+    replaced = [old_id for old_id in granted if not keys.is_revoked(controller, domain, old_id, state.authority)]
     if not replaced:
         raise WrongState(
             f"{controller} is revoked, so it must be replaced",

@@ -183,7 +183,7 @@ class BundleFiles(Generic[File]):
             f"events {gap.first_sequence} to {gap.last_sequence} of {gap.stream.domain} by {gap.stream.controller}"
             for gap in result.missing
         ] or ["the beginning of a payload"]
-        if volumes := [each for each in self._find_missing_volumes(result) if each < result.volume]:
+        if volumes := [volume for volume in self._find_missing_volumes(result) if volume < result.volume]:
             return [f"{_format_volumes(volumes, result)} ({descriptions[0]})"]
         return descriptions
 
@@ -191,7 +191,7 @@ class BundleFiles(Generic[File]):
         """Returns a warning for each export that is incomplete."""
         return [
             f"the bundle from {result.exporter} is incomplete without {_format_volumes(volumes, result)}"
-            for result in {each.set_id: each for each in results.values()}.values()
+            for result in {volume.set_id: volume for volume in results.values()}.values()
             if (volumes := self._find_missing_volumes(result))
         ]
 

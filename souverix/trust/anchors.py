@@ -70,7 +70,7 @@ def verify_server(
     """
     certificates = [parse_der(der) for der in presented[: MAX_CHAIN_LENGTH + 1]]
     # The handshake that follows rejects a certificate that is not valid yet.
-    now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in certificates)])
+    now = max([datetime.now(UTC), *(certificate.not_valid_before_utc for certificate in certificates)])
     if any(certificate.not_valid_after_utc < now for certificate in certificates):
         raise CertificateRejected(Reason.EXPIRED, "the server certificate has expired")
     chain = verify_chain(certificates, roots, now)

@@ -353,7 +353,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
         undecided = self._get_index().list_undecided() if is_pending_only else None
         domains = scope.domains() if undecided is None else undecided.keys() & scope.domains()
-        for prefix, domain in sorted((self.kind.name(each, ""), each) for each in domains):
+        for prefix, domain in sorted((self.kind.name(domain_id, ""), domain_id) for domain_id in domains):
             if prefix < after[: len(prefix)] or scope.hides(domain):
                 continue
             subjects: Iterable[str] = (

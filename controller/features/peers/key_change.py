@@ -88,11 +88,11 @@ class KeyChangeReconciler(Reconciler[str]):
         )
         generation = get_generation(self.replica.incarnation)
         lost = {
-            each.key.key_id: each
-            for each in stored
-            if not self.state.keys.has_key(self.controller_id, each.key.key_id)
-            and (each.key.first_incarnation or FIRST_INCARNATION) == generation
-            and self.state.keys.roots.is_genesis_valid(each)
+            genesis.key.key_id: genesis
+            for genesis in stored
+            if not self.state.keys.has_key(self.controller_id, genesis.key.key_id)
+            and (genesis.key.first_incarnation or FIRST_INCARNATION) == generation
+            and self.state.keys.roots.is_genesis_valid(genesis)
         }
         return [lost.pop(signer.key_id), *lost.values()] if signer.key_id in lost else []
 

@@ -82,7 +82,7 @@ class RecoveryReconciler(Reconciler[str]):
         """Writes any recovery records that are due, after pending membership copies have been written."""
         state, identity = self.state, self.replica.identity
         self._is_catching_up = recovery.unfinished_recovery_record(state, identity.domain) is not None
-        self._revoked_controllers = frozenset(each.controller for each in list_own_deferred(state))
+        self._revoked_controllers = frozenset(revocation.controller for revocation in list_own_deferred(state))
         self._log_mode_change()
         if not recovery.has_due_records(state, identity):
             return None
@@ -194,7 +194,7 @@ class MembershipConfirmation(ServicePart):
             members=members,
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=self._compute_etag(members),
-            deferred_revocations=sorted({each.controller for each in list_own_deferred(state)}),
+            deferred_revocations=sorted({revocation.controller for revocation in list_own_deferred(state)}),
         )
         record = log_rollback.get_latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):

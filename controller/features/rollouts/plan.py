@@ -102,7 +102,7 @@ def _plan_sites(
     if not (sites := list_sites(tree, owner)):
         return
     known_rows = np.flatnonzero(snapshot.columns.in_domains(set(tree.list_subtree(owner))))
-    updated_counts, known_counts = (_count_by_domain(snapshot, each) for each in (rows, known_rows))
+    updated_counts, known_counts = (_count_by_domain(snapshot, selection) for selection in (rows, known_rows))
     for site in sites:
         members = list_connected_subtree(tree, site)
         node_count = sum(updated_counts[domain] for domain in members)

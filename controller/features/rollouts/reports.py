@@ -170,7 +170,7 @@ def _iter_progress(
     top = domains[0].rollout
     if top.job and top.job.has_expired(domains[0].selection.snapshot.now_ms):
         return  # The steps of an expired job are pruned, so its nodes can no longer be counted.
-    reports = {each.rollout.domain_rollout.domain: each for each in domains if len(each.selection.rows)}
+    reports = {progress.rollout.domain_rollout.domain: progress for progress in domains if len(progress.selection.rows)}
     last_known = freshness.unreachable_domains(list(reports))
     wave_count, rows = len(status.strategy.waves) + 1, []
     for name, report in reports.items():

@@ -62,7 +62,7 @@ def list_successors(state: FederationState, domain: str) -> list[str]:
 
 
 def _is_valid_in_successors(state: FederationState, domain: str, ca: x509.Certificate) -> bool:
-    records = [read_domain_trust(state, each) for each in list_successors(state, domain)]
+    records = [read_domain_trust(state, successor) for successor in list_successors(state, domain)]
     return len(records) < MAX_NOTICES and all(trust is not None and not trust.is_withdrawn(ca) for trust in records)
 
 

@@ -216,7 +216,7 @@ def _find_additions(old_policies: Sequence[PolicyAtRevision], new_policies: Sequ
     A replacement must take effect at once. Otherwise, the node would first restart with the values that the old policy
     had hidden, such as a default password.
     """
-    old_names, new_names = ({policy.name for policy in each} for each in (old_policies, new_policies))
+    old_names, new_names = ({policy.name for policy in policies} for policies in (old_policies, new_policies))
     released_components = {
         name for policy in old_policies if policy.name not in new_names for name in policy.spec.components
     }

@@ -290,6 +290,6 @@ def _read_unavailability(state_view: StateView, domain: str, node: str, stage: L
         # A hook can keep a drain open after the step has ended, and the agent also makes changes on its own.
         updates = (update for component in actual.components for update in component.updates[:1])
         start_ms = max((update.start_time.ToMilliseconds() for update in updates), default=None)
-    if hook_reason := "; ".join(filter(None, (each.drain.reason for each in actual.components))):
+    if hook_reason := "; ".join(filter(None, (component.drain.reason for component in actual.components))):
         why = why._replace(reason=f"{why.reason} ({hook_reason[:MAX_HOOK_REASON_LENGTH]})")
     return why._replace(start_ms=start_ms)

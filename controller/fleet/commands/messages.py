@@ -306,7 +306,7 @@ def build_command_view(
         principal=principal,
         issuing_controller=record.issuing_controller,
         issue_time=record.issue_time,
-        expire_time=timestamp(max(each.expire_time.ToMilliseconds() for each in records.values())),
+        expire_time=timestamp(max(issued.expire_time.ToMilliseconds() for issued in records.values())),
         deliveries=command_pb2.DeliveryCounts(**{state.name.lower(): count for state, count in states.items()}),
         target_count=record.target_count,
         finished_target_count=finished_count,

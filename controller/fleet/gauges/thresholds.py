@@ -43,10 +43,10 @@ class DomainThresholds(NamedTuple):
 def read_domain_thresholds(state: FederationState, domain: str) -> DomainThresholds:
     """Reads the thresholds from the policies, jobs and constraints of a domain and its ancestors."""
     histories = histories_on_path(state, domain)
-    specs = [each.get_effective_spec(each.current) for each in histories if each.current]
+    specs = [history.get_effective_spec(history.current) for history in histories if history.current]
     constraints = [spec.constraints for spec in specs]
     constraints += (level.constraints for level in get_inherited_constraints(state, domain))
-    batteries_pct = {each.min_battery_pct for each in constraints if each.min_battery_pct}
+    batteries_pct = {constraint.min_battery_pct for constraint in constraints if constraint.min_battery_pct}
     for node_filter in _iter_rollout_filters(state, domain, specs):
         for operand in map(int, _BATTERY_COMPARISON.findall(node_filter)):
             batteries_pct |= {operand, operand + 1}  # These cover every operator.

@@ -88,7 +88,7 @@ def draft_revision(
             approval_domain=find_approval_domain(state_view, history.owner),
         )
         rollout = RolloutId(history.owner, history.policy, _generate_revision_id(state_view, history, record))
-        known_ms = max((each.record.logical_time_ms for each in history.revisions), default=0)
+        known_ms = max((known.record.logical_time_ms for known in history.revisions), default=0)
         record.logical_time_ms = min(max(now_ms, known_ms + 1), _MAX_UINT64)
         record.inherited_revisions.extend(_get_inherited_revisions(state_view, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)

@@ -582,7 +582,7 @@ def _add_local_stops(
             revision = revisions[position]
             if revision.is_staged and stop not in revision.decisions.stops:
                 revisions[position] = replace(revision, decisions=revision.decisions.with_stops([stop]))
-        is_obsolete = retained_ids.isdisjoint(revisions[each].id for each in stopped_positions)
+        is_obsolete = retained_ids.isdisjoint(revisions[position].id for position in stopped_positions)
         if is_obsolete or end == len(revisions):
             continue
         previous, stop_ms = revisions[end], stop.time.ToMilliseconds()

@@ -32,19 +32,19 @@ def find_site(tree: AuthorityTable, owner: str, domain: str) -> str:
     """Returns the top domain of the site that contains `domain` in a rollout of `owner`, or an empty string."""
     path = tree.get_path(domain) or ()
     below_owner = path[path.index(owner) + 1 :] if owner in path else ()
-    return next((each for each in reversed(below_owner) if has_manual_link(tree, each)), "")
+    return next((candidate for candidate in reversed(below_owner) if has_manual_link(tree, candidate)), "")
 
 
 def list_sites(tree: AuthorityTable, domain: str) -> list[str]:
     """Returns the top domains of all sites below `domain`, parents first."""
-    return [each for each in tree.list_subtree(domain)[1:] if has_manual_link(tree, each)]
+    return [descendant for descendant in tree.list_subtree(domain)[1:] if has_manual_link(tree, descendant)]
 
 
 def list_connected_subtree(tree: AuthorityTable, domain: str) -> list[str]:
     """Returns `domain` and the descendants that no manual link separates from it, parents first."""
     subtree = [domain]
     for parent in subtree:
-        subtree += (each for each in tree.list_children(parent) if not has_manual_link(tree, each))
+        subtree += (child for child in tree.list_children(parent) if not has_manual_link(tree, child))
     return subtree
 
 

@@ -145,7 +145,7 @@ def _check_core_event(key: Key, get_lagging: Callable[[str, int], str]) -> None:
 
 def _find_erasures(proposal: Proposal, changes: Iterable[_Change]) -> Iterator[VersionSkew]:
     for key, old, new in changes:
-        erased = Counter(each.name for each in old if each.level is None) - Counter(each.name for each in new)
+        erased = Counter(use.name for use in old if use.level is None) - Counter(use.name for use in new)
         if erased and key.aspect in _EDITED_ASPECTS:
             names = summarize_names(sorted(erased), MAX_NAMES)
             yield VersionSkew(

@@ -105,7 +105,9 @@ def _select_rows(
         return by_code.take(columns.column(name, rows))
 
     matches = partial(matches_version, release)
-    is_running = where("installed", lambda installed: any(matches(each.version, each.component) for each in installed))
+    is_running = where(
+        "installed", lambda installed: any(matches(release.version, release.component) for release in installed)
+    )
     is_declared = where(
         "declared", lambda declared: any(matches(version, name) for name, version in declared[1] if name)
     )

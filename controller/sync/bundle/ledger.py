@@ -166,7 +166,7 @@ class BundleLedger:
         """
         peer = self._get_or_create_peer(controller)
         peer.incomplete_bundle_time.FromMilliseconds(now_ms)
-        held = [each for each in peer.held if stream_from_message(each.stream) not in forked_streams]
+        held = [position for position in peer.held if stream_from_message(position.stream) not in forked_streams]
         del peer.held[:]
         peer.held.extend(held)
         self._save()
@@ -190,8 +190,8 @@ class BundleLedger:
     def merge(self, other: bundle_pb2.LedgerPeer) -> None:
         """Adopts the last export and the last import of the last leader if they are newer, and its import progress."""
         peer = self._get_or_create_peer(other.controller)
-        exports = [(each.exported_incarnation, each.exported_counter) for each in (other, peer)]
-        imports = [(each.imported_incarnation, each.imported_counter) for each in (other, peer)]
+        exports = [(entry.exported_incarnation, entry.exported_counter) for entry in (other, peer)]
+        imports = [(entry.imported_incarnation, entry.imported_counter) for entry in (other, peer)]
         for fields, (offered, known) in ((_EXPORT_FIELDS, exports), (_IMPORT_FIELDS, imports)):
             if offered > known:
                 fields.MergeMessage(other, peer, replace_message_field=True, replace_repeated_field=True)
@@ -296,7 +296,7 @@ class BundleLedger:
 
 def _record_volume(peer: bundle_pb2.LedgerPeer, manifest: bundle_pb2.Manifest) -> None:
     exports = peer.imported_volumes
-    export = next((each for each in exports if each.set_id == manifest.set_id), None)
+    export = next((candidate for candidate in exports if candidate.set_id == manifest.set_id), None)
     if export is None:
         export = exports.add(set_id=manifest.set_id)
     export.volumes[:] = sorted({*export.volumes, manifest.volume})

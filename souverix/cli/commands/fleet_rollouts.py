@@ -63,7 +63,7 @@ def _find_used_artifacts(
     """Yields the new or changed artifacts of the components that a policy declares before or after `change`."""
     specs = [policy.spec for policy in (change.before, change.after) if policy]
     components = {name for spec in specs for name in spec.components}
-    versions = {each.target_version for spec in specs for each in spec.components.values()}
+    versions = {component.target_version for spec in specs for component in spec.components.values()}
     for earlier_change in earlier_changes:
         if earlier_change.kind is ARTIFACTS and earlier_change.after and not earlier_change.blocker:
             release = earlier_change.after.spec

@@ -185,8 +185,8 @@ async def _show_transfer(request: BundleRequest) -> PageView:
 def _split_fields(change: controller_pb2.BundleChange) -> tuple[list[AuditChange], list[AuditChange]]:
     """Returns the edited fields, and the fields that describe the local rollout."""
     return (
-        [each for each in change.fields if not each.field.startswith("rollout.")],
-        [each for each in change.fields if each.field.startswith("rollout.")],
+        [diff for diff in change.fields if not diff.field.startswith("rollout.")],
+        [diff for diff in change.fields if diff.field.startswith("rollout.")],
     )
 
 

@@ -144,7 +144,7 @@ class PolicySource:
                 self._index(value, f"{path}.{_normalize(key.value)}".removeprefix("."), key_line)
 
     def _parse(self, text: str) -> Policy:
-        documents = [each for each in read_documents_text(text, "the document") if each is not None]
+        documents = [document for document in read_documents_text(text, "the document") if document is not None]
         if len(documents) != 1:
             raise InvalidDocument(Problem(0, "the editor accepts exactly one document"))
         document = encrypt_mapping(documents[0], "the document", reject_plaintext_secret)

@@ -51,8 +51,8 @@ class MovedValueTracker(Tracker):
         for domain, subject, _ in applied.select_keys(*_WATCHED_ASPECTS):
             if may_have_copies(state, domain, subject):
                 is_node = subject.startswith("nodes/")
-                for each in state.domains_of_subject[subject] if is_node else (domain,):
-                    yield f"{each}/{subject}"
+                for affected_domain in state.domains_of_subject[subject] if is_node else (domain,):
+                    yield f"{affected_domain}/{subject}"
 
     def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields all moved subjects."""

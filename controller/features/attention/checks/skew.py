@@ -50,7 +50,7 @@ class VersionSkewTracker(Tracker):
         """Yields the subtrees in which a build or the membership has changed."""
         for domain in applied.authority_domains.union(key.domain for key in applied.select_keys(CONTROLLER_BUILD)):
             tree = get_authority_table(self.state_view)
-            yield from sorted(each for each in tree.get_branch(domain) if tree.is_within(each, domain))
+            yield from sorted(member for member in tree.get_branch(domain) if tree.is_within(member, domain))
 
     def all_sources(self, context: CheckContext) -> list[str]:
         """Returns all domains."""

@@ -55,7 +55,7 @@ def probe_stray_agents(context: ProbeContext) -> Iterator[Condition]:
 @probe(leader_only=True, cadence=Cadence.PER_PEER)
 def probe_incomplete_bundles(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition for each peer whose last bundle lacked earlier data, unless it has synced since."""
-    rejected_ms = {each.peer: each.time_ms for each in context.signals.read(IncompleteBundle)}
+    rejected_ms = {bundle.peer: bundle.time_ms for bundle in context.signals.read(IncompleteBundle)}
     for peer in context.peers() if rejected_ms else ():
         if rejected_ms.get(peer.controller, 0) > (peer.last_in_sync_ms or 0):
             yield Condition(

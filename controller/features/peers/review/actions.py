@@ -69,7 +69,7 @@ async def _predict_job(replica: Replica, after: FederationState, resource: Resou
     rows = rows[is_selected(snapshot, rows) & (snapshot.column("create_ms", rows) <= job.create_ms)]
     node_ids = snapshot.columns.ids.column(rows[:MAX_EXAMPLE_NODES]).tolist()
     source = f"job {resource.domain}/{resource.id}"
-    restart = _describe(job.spec.action, source, [each.decode() for each in node_ids], len(rows))
+    restart = _describe(job.spec.action, source, [node_id.decode() for node_id in node_ids], len(rows))
     if old is not None and old.rollout == job.rollout and _is_released(old):
         restart.action = plan_pb2.RESTART_ACTION_UNSPECIFIED
         restart.reason += " skips the nodes on which it has succeeded"

@@ -184,7 +184,7 @@ class ResourceDiff:
     def _diff_verification(self) -> Iterator[Change]:
         old, new = (
             enum_name(artifact_pb2.VerificationState.DESCRIPTOR, verdict.state) if verdict else ""
-            for verdict in (read_verdict(each, self._resource) for each in (self._before, self._after))
+            for verdict in (read_verdict(state, self._resource) for state in (self._before, self._after))
         )
         yield from _diff_text("verification", old, new if self._exists else old)
 

@@ -272,7 +272,7 @@ class LiveSboms:
         self, domain: str, rows: Rows, components: Iterable[InstalledComponent]
     ) -> list[SbomObservation]:
         """Records the SBOMs of the nodes' components, queues missing SBOMs, and returns the indexed SBOMs."""
-        running_components = [self.resolve_component(domain, each) for each in components]
+        running_components = [self.resolve_component(domain, component) for component in components]
         self.nodes.put_releases(rows, (entry.number for entry in running_components))
         observations = []
         for component, (_, artifact, version, sbom), document in running_components:

@@ -54,7 +54,7 @@ class BundleImport:
             click.confirm("Import without a review?", abort=True, err=True)
             return
         # A file that is blocked now can only be unblocked by a valid one.
-        if any(each.outcome == controller_pb2.IMPORT_OUTCOME_VALID for each in results.values()):
+        if any(result.outcome == controller_pb2.IMPORT_OUTCOME_VALID for result in results.values()):
             self._print_preview(results, preview)
             self._warn_about_missing_volumes(results)
             click.confirm("Import these changes?", abort=True, err=True)
@@ -97,7 +97,7 @@ class BundleImport:
         while bundle.files:
             if not (responses := self._try_preview(bundle.files)):
                 continue
-            results = {path: each.result for path, each in zip(bundle.files, responses, strict=False)}
+            results = {path: response.result for path, response in zip(bundle.files, responses, strict=False)}
             if not bundle.defer_blocked(results):
                 return results, responses[-1].preview
         return {}, controller_pb2.ImportPreview()
@@ -190,7 +190,7 @@ class BundleImport:
         if result.rejected_batches:
             yield f"{format_count(result.rejected_batches, 'batch')} rejected: see `get unapplied-batches`"
         if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
-            yield from (f"missing {each}" for each in self._bundle.describe_missing_data(result))
+            yield from (f"missing {description}" for description in self._bundle.describe_missing_data(result))
 
     def _warn_about_missing_volumes(self, results: _Results) -> None:
         for warning in self._bundle.describe_missing_volumes(results):

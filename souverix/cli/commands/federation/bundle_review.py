@@ -37,7 +37,7 @@ def format_preview(preview: controller_pb2.ImportPreview) -> Iterator[str]:
         yield from _format_change(change)
     for revision in preview.revisions:
         yield describe_revision(revision, "this site")
-        yield from (f"  content: {_describe_release(each)}" for each in revision.earlier_releases)
+        yield from (f"  content: {_describe_release(release)}" for release in revision.earlier_releases)
     # No line may start with text from the bundle, such as a component name, because it could imitate another line.
     yield from (f"nodes: {describe_restart(restart)}" for restart in preview.restarts)
     if preview.unlisted:

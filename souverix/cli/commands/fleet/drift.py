@@ -247,7 +247,7 @@ def show_differences(session: Session, node: node_pb2.Node) -> None:
     is_unknown = drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
     empty_note = "drift is unknown" if is_unknown else "no differences"
     session.output.table(FIELD_COLUMNS, build_field_rows(drift), empty_note)
-    has_values = drift.policy_drift.values or any(each.HasField("value") for each in drift.waived)
+    has_values = drift.policy_drift.values or any(waiver.HasField("value") for waiver in drift.waived)
     if has_values and node.HasField("gauge_time"):
         session.output.line(f"measured values were reported {age(node, 'gauge_time')} ago")
     if drift.delays:
