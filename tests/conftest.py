@@ -63,8 +63,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# Tests write many files, so these are in memory if there is enough. Tests that kill a process give the same results.
-# No test simulates a power failure.
+# Tests write many files, so these go to tmpfs if it has enough free space. Killing a process has the same effect there,
+# and no test simulates a power failure.
 MEMORY_FILES = Path("/dev/shm")  # noqa: S108 pytest makes directories of its own there
 if MEMORY_FILES.is_dir() and shutil.disk_usage(MEMORY_FILES).free > 4 << 30:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY_FILES))
@@ -111,7 +111,7 @@ def _no_leftovers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _verify_signatures_once() -> Iterator[None]:
-    """Tests replay the same logs again and again, and a third of that time would go into signatures."""
+    """Caches signature checks, which would take a third of the time that tests spend replaying the same logs."""
     verify = lru_cache(maxsize=4096)(Ed25519Verifier().verify)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Ed25519Verifier, "verify", staticmethod(verify))
@@ -130,9 +130,9 @@ def _examples_independent_of_imports() -> Iterator[None]:
 @pytest.fixture
 def hsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
     """An empty PKCS#11 token."""
-    with create_softhsm(tmp_path, monkeypatch) as made:
-        made.create()
-        yield made
+    with create_softhsm(tmp_path, monkeypatch) as token:
+        token.create()
+        yield token
 
 
 @pytest.fixture
@@ -268,7 +268,7 @@ def tmpfs_path() -> Iterator[Path]:
 
 @pytest.fixture
 def new_tpm() -> Iterator[Callable[..., swtpm.Swtpm]]:
-    """Starts simulated TPMs, with the arguments of `Swtpm`. They end with the test."""
+    """Starts simulated TPMs, with the arguments of `Swtpm`. They stop when the test ends."""
     if not swtpm.is_installed():
         pytest.skip("swtpm is not installed")
     with ExitStack() as stack:

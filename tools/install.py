@@ -149,8 +149,8 @@ def place(source: Path, name: str, directory: Path = BIN, *, link: bool = False)
 def find_on_path(name: str) -> Path | None:
     """Returns a program on PATH, outside `.tools/bin`."""
     elsewhere = [entry for entry in os.get_exec_path() if Path(entry).resolve() != BIN.resolve()]
-    found = shutil.which(name, path=os.pathsep.join(elsewhere))
-    return Path(found).resolve() if found else None
+    path = shutil.which(name, path=os.pathsep.join(elsewhere))
+    return Path(path).resolve() if path else None
 
 
 def require_supported_etcd(program: Path) -> None:
@@ -328,10 +328,10 @@ def obtain_allocator() -> list[str]:
         return []
     try:
         with debian_packages(ALLOCATOR_PACKAGE) as unpacked:
-            found = next(unpacked.glob(f"usr/lib/**/{ALLOCATOR}"), None)
-            if found is None:
+            library = next(unpacked.glob(f"usr/lib/**/{ALLOCATOR}"), None)
+            if library is None:
                 raise SourceUnavailable(f"{ALLOCATOR_PACKAGE} holds no {ALLOCATOR}")
-            place(found, ALLOCATOR, LIB)
+            place(library, ALLOCATOR, LIB)
     except (SourceUnavailable, OSError) as error:
         return [f"warning: could not install {ALLOCATOR}; continuing without:", f"  {error}"]
     return [f"{ALLOCATOR}: from Debian's packages"]

@@ -1,4 +1,4 @@
-"""The contract of the log port, as test classes that the tests of each log adapter inherit (see `suite.py`)."""
+"""Conformance tests for the log interface, which each backend's tests inherit (see `suite.py`)."""
 
 import pytest
 

@@ -33,10 +33,10 @@ async def open_archived_log(open_log: OpenLog, directory: Path) -> ArchivedLog:
 
 
 async def archive_all(log: ArchivedLog) -> list[Segment]:
-    made = []
+    segments = []
     while (made_now := await log.archive_next()) is not None:
-        made.append(made_now)
-    return made
+        segments.append(made_now)
+    return segments
 
 
 async def create_filled_log(log: ArchivedLog) -> tuple[LeadershipLease, Head]:
@@ -46,9 +46,9 @@ async def create_filled_log(log: ArchivedLog) -> tuple[LeadershipLease, Head]:
 
 
 async def trim_to(log: ArchivedLog, lease: LeadershipLease, offset: int) -> None:
-    for held in log.untrimmed_segments():
-        if held.end <= offset:
-            await log.trim(lease.leadership, held)
+    for untrimmed in log.untrimmed_segments():
+        if untrimmed.end <= offset:
+            await log.trim(lease.leadership, untrimmed)
 
 
 async def assert_all_readable(log: ArchivedLog, commits: list[CommitAt] = NUMBERED) -> None:
@@ -68,7 +68,7 @@ async def assert_all_readable(log: ArchivedLog, commits: list[CommitAt] = NUMBER
 
 @asynccontextmanager
 async def _another_store(tmp_path: Path) -> AsyncIterator[SqliteLog]:
-    """As the store was before it was set back, and went on: a second one, always SQLite."""
+    """Yields a second store, always SQLite, that stands in for a diverged history."""
     log = SqliteLog(tmp_path / "set-back.db", "set back")
     try:
         yield log
@@ -159,7 +159,7 @@ class ArchiveContract:
         await trim_to(standby, next_lease, 25)
         assert standby.start == 25
         await assert_all_readable(standby)
-        # The leader of before has commit 24 neither in the store nor in its archive.
+        # The former leader has commit 24 neither in the store nor in its archive.
         with pytest.raises(LogCorrupt, match="commit 24 is missing from the archive"):
             await read_all(leader, MAX_COMMIT_BYTES)
 
@@ -214,7 +214,7 @@ class ArchiveContract:
         lease = await log.campaign("a", TTL_S)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(9)]
         await append_all(log, lease.leadership, await log.head(), large)
-        made = await archive_all(log)
-        assert all(s.commit_bytes <= segment.SEGMENT_BYTES + MAX_COMMIT_BYTES for s in made)
+        segments = await archive_all(log)
+        assert all(s.commit_bytes <= segment.SEGMENT_BYTES + MAX_COMMIT_BYTES for s in segments)
         await trim_to(log, lease, 8)
         await assert_all_readable(log, list(enumerate(large)))

@@ -43,7 +43,7 @@ class RestorableStore(Protocol):
 
 
 class RunningReplica:
-    """A replica without features, which restarts in process as it does in `controller.app.serve`."""
+    """A replica without features, which restarts in-process as it does in `controller.app.serve`."""
 
     def __init__(self, store: RestorableStore, directory: Path) -> None:
         self.config = ControllerConfig(
@@ -138,7 +138,7 @@ class RestoreContract:
     async def test_leader_and_standby_reopen_a_shorter_log(
         self, store: RestorableStore, start: Start, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        # Detection must not depend on the periodic last seen head.
+        # Detection must not depend on the periodic save of the last seen head.
         monkeypatch.setattr(continuity, "LAST_SEEN_HEAD_INTERVAL_S", 3600)
         replicas = [await start("r1"), await start("r2")]
         await write("before", *replicas)
@@ -194,7 +194,7 @@ class RestoreContract:
         assert incarnation > "1"
         await first.stop()
 
-        await (await start("r2")).stop()  # It restarts before its first periodic last seen head.
+        await (await start("r2")).stop()  # It restarts before it first saves its last seen head.
         late = await start("r2")
         assert await write("after-failover", late) == incarnation
 

@@ -36,12 +36,12 @@ async def in_use(log: StoredLog) -> int:
 async def until_in_use(log: StoredLog, fits: Callable[[int], bool]) -> int:
     """Waits for the expected disk usage, because a store may report a stale size."""
     deadline_s = time.monotonic() + PATIENCE_S
-    while not fits(found := await in_use(log)):
-        assert time.monotonic() < deadline_s, f"{found} bytes are in use"
+    while not fits(used_bytes := await in_use(log)):
+        assert time.monotonic() < deadline_s, f"{used_bytes} bytes are in use"
         # etcd counts deleted data as free only after another write.
         await log.publish_archived_offset("r1", 0)
         await asyncio.sleep(POLL_S)
-    return found
+    return used_bytes
 
 
 class TrimmingContract:

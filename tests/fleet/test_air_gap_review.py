@@ -533,7 +533,7 @@ def test_nodes_do_not_act_on_changes_that_the_same_volume_withdraws(
     issued = root.ctl("command restart commanded --component sip --yes -o json").json
     root.ctl("create policy island/a --node-tag staged --version sip=2.0 --max-unavailable 5 --yes")
     root.ctl("create policy global/b --node-tag unstaged --version sip=2.0 --yes")
-    # The exporter combines a stream's consecutive events into one run, up to a size limit.
+    # The exporter combines a stream's consecutive events into one batch, up to a size limit.
     for domain, number in product(("global", "island"), range(6)):
         filler = f"app:filler={'x' * 45_000}"
         root.ctl(f"create policy {domain}/p{number} --node-tag none --yes --config", filler)

@@ -23,7 +23,7 @@ from tests.fleet.fleet import Fleet
 from tests.fleet.heap import REFERENCE_BYTES, measure_retained_bytes
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
-#: N.
+#: N in the module docstring.
 ROUNDS = 4
 
 #: Long enough for hourly work to run in every round.

@@ -32,7 +32,7 @@ def test_region_cannot_occupy_the_position_of_its_revocation(fleet: Fleet, is_ro
     stream = StreamId("region", write.origin, Lane.CONTROL)
     forged = write._replace(sequence=state.received(stream) + 1)
     [(run, _)] = build_signed_batches(Ed25519Signer.generate(), stream, state.chain_hash(stream), [forged], b"")
-    # A zone that does not know the root yet stores any run.
+    # A zone that does not know the root yet stores any batch.
     with nullcontext() if is_root_known else mock.patch.object(AncestorKeys, "admit"):
         theft.commit(fleet, zone, lambda proposal: proposal.receive(region.id, run))
     assert (state.received(stream) < forged.sequence) == is_root_known

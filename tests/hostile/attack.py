@@ -1,11 +1,10 @@
-"""Hostile input: sends thousands of damaged and forged bundles, batches, SBOMs, envelopes, certificates, streams of
-nodes, and tokens.
+"""Sends thousands of corrupt and forged bundles, batches, SBOMs, envelopes, certificates, node streams and tokens.
 
-They are made from valid input with random faults (seeded), and by hand. None of them may crash the receiver, be
-accepted, or have an effect: the receiver's state is compared after every case. Input that still means the same, such
-as other unsigned bytes, is counted separately.
+Each case is either handcrafted or a seeded random mutation of valid input. No case may crash the receiver, be accepted,
+or have an effect: the receiver's state is compared after every case. Input that is equivalent to the original, for
+example because only unsigned bytes differ, is counted separately.
 
-The result is cases per second. The baseline is the same for valid input.
+The result is the number of cases per second. The baseline is the rate for valid input.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ SEED = 20_260_101
 #: Result of a target for accepted input.
 ACCEPTED = "ACCEPTED"
 
-#: Result for input that means the same as the original.
+#: The result for input that is equivalent to the original.
 IDENTICAL = "identical"
 
-#: Valid inputs at the start, to measure the baseline, and to notice a target that rejects everything.
+#: The number of valid inputs sent first, to measure the baseline and to detect a target that rejects everything.
 GENUINE = 20
 
 #: Maximum increase of the receiver's memory in MiB, for records of rejected input and memory that the allocator keeps.
@@ -52,16 +51,16 @@ class Target(Protocol):
         """Returns valid inputs."""
 
     def crafted(self) -> Iterator[bytes]:
-        """Returns forgeries that were made by hand."""
+        """Returns handcrafted forgeries."""
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        """Returns whether the data means the same as the original, without using the target's own code."""
+        """Returns whether the data is equivalent to the original, without using the target's own code."""
 
     def take(self, data: bytes) -> str:
         """Sends the data. Returns the rejection reason, or `ACCEPTED`. Any exception counts as a crash."""
 
     def is_genuine(self, original: bytes) -> bool:
-        """Returns whether valid input is accepted. It has no effect."""
+        """Returns whether valid input is accepted, without changing the state."""
 
     def state(self) -> object:
         """Returns the state that must not change."""
@@ -108,22 +107,22 @@ class AttackReport:
 
     @property
     def cases(self) -> int:
-        """Number of all cases, including those that mean the same."""
+        """The total number of cases, including those equivalent to the original."""
         return self.outcomes.total()
 
 
 def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
     """Runs all kinds, or a `share` of their cases. Raises `AttackSucceeded`."""
     print_progress(f"hostile: seed {seed}")
-    found: dict[str, AttackReport] = {}
+    reports: dict[str, AttackReport] = {}
     for name, kind in KINDS.items():
         count = max(1, round(kind.cases * share))
         with tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path, kind.target(Path(path)) as target:
-            found[name] = attack(name, target, seed, count)
-        print_progress(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
-    took_s = sum(result.took_s for result in found.values())
-    genuine_s = sum(result.genuine_s * result.cases for result in found.values())
-    cases = sum(result.cases for result in found.values())
+            reports[name] = attack(name, target, seed, count)
+        print_progress(f"hostile: {name}: {dict(reports[name].outcomes.most_common())}")
+    took_s = sum(result.took_s for result in reports.values())
+    genuine_s = sum(result.genuine_s * result.cases for result in reports.values())
+    cases = sum(result.cases for result in reports.values())
     return build_report(
         "hostile",
         "cases/s",
@@ -131,22 +130,22 @@ def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
         {"genuine": [cases / genuine_s]},
         seed=seed,
         cases=cases,
-        outcomes={name: dict(sorted(result.outcomes.items())) for name, result in found.items()},
-        memory_mib={name: [result.before_mib, result.after_mib] for name, result in found.items()},
-        seconds={name: rounded(result.took_s) for name, result in found.items()},
+        outcomes={name: dict(sorted(result.outcomes.items())) for name, result in reports.items()},
+        memory_mib={name: [result.before_mib, result.after_mib] for name, result in reports.items()},
+        seconds={name: rounded(result.took_s) for name, result in reports.items()},
     )
 
 
 def attack(name: str, target: Target, seed: int, count: int) -> AttackReport:
-    """Sends `count` cases to a target, the hand-made ones first. Raises `AttackSucceeded`."""
-    attacked = AttackReport(genuine_s=_judged_genuine(name, target))
+    """Sends `count` cases to a target, the handcrafted ones first. Raises `AttackSucceeded`."""
+    attacked = AttackReport(genuine_s=_time_valid_input(name, target))
     before, attacked.before_mib = target.state(), target.resident_mib()
     for number, data in enumerate(_cases(f"{seed}/{name}", target, count)):
         if any(target.is_same(data, original) for original in target.originals):
             attacked.outcomes[IDENTICAL] += 1
             continue
         began_s = time.perf_counter()
-        with _blamed(name, seed, number, data):
+        with _reporting_failures(name, seed, number, data):
             outcome = target.take(data)
             attacked.took_s += time.perf_counter() - began_s
             if outcome == ACCEPTED:
@@ -162,8 +161,8 @@ def attack(name: str, target: Target, seed: int, count: int) -> AttackReport:
     return attacked
 
 
-def _judged_genuine(name: str, target: Target) -> float:
-    """Returns the seconds that a valid input takes. Raises `AttackSucceeded` if the target rejects valid input."""
+def _time_valid_input(name: str, target: Target) -> float:
+    """Returns the processing time of a valid input in seconds. Raises `AttackSucceeded` if it is rejected."""
     began_s = time.perf_counter()
     for number in range(GENUINE):
         if not target.is_genuine(target.originals[number % len(target.originals)]):
@@ -180,11 +179,11 @@ def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
 
 
 @contextmanager
-def _blamed(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
+def _reporting_failures(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
     """Saves the input of a successful attack, and raises `AttackSucceeded`."""
     try:
         yield
-    except Exception as error:  # any exception is what is looked for
+    except Exception as error:  # Any exception counts as a crash.
         with tempfile.NamedTemporaryFile(prefix=f"hostile-{name}-", delete=False) as kept:
             kept.write(data)
         raise AttackSucceeded(

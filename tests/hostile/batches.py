@@ -1,4 +1,4 @@
-"""Hostile batches of events, given to the core as a sync session does. `hostile` adds the random faults.
+"""Hostile event batches, passed to the core as in a sync session. `attack` adds the random mutations.
 
 The core has the state of a real region that has none of the zone's events.
 """
@@ -39,7 +39,7 @@ from tools.benchmarks.resident import resident_mib
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import Setup
 
-#: Number of batches with only one damaged field. Damaged bytes mostly make the whole message invalid.
+#: The number of batches with a single mutated field. Byte-level mutations usually invalidate the whole message.
 FIELDS_SPOILED = 600
 
 #: Bytes of the log that are read at once.
@@ -52,7 +52,7 @@ def batches(directory: Path) -> Iterator[Batches]:
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
         genuine = export_zone_bundle(federation)
         with region_from_before(federation):
-            commits = asyncio.run(_log_of(federation))
+            commits = asyncio.run(_read_region_log(federation))
         yield Batches(federation, commits, genuine)
 
 
@@ -65,45 +65,47 @@ class Batches:
         self._peer = zone.controller
         self._signer = read_signing_key(federation, REGION)
         self._zone_key = read_signing_key(federation, ZONE)
-        self._root_key = _root_of(federation)
+        self._root_key = _read_root_key(federation)
         self._commits = commits
-        self._state = self._replayed()
-        self.originals = [batch.SerializeToString() for batch in self._following(genuine)]
+        self._state = self._replay_log()
+        self.originals = [batch.SerializeToString() for batch in self._first_missing_batches(genuine)]
 
     def crafted(self) -> Iterator[bytes]:
-        """Returns batches with other names, numbers and signatures than the events were signed with."""
+        """Returns batches whose names, sequence numbers or signatures were changed after signing."""
         stranger = Ed25519Signer.generate()
         for original in self.originals:
             batch = event_pb2.EventBatch.FromString(original)
-            for spoil in (_renamed, _other_lane, _renumbered, _without_last, _event_twice):
+            for spoil in (_change_domain, _change_lane, _shift_sequence, _drop_last_event, _duplicate_last_event):
                 wrong = event_pb2.EventBatch()
                 wrong.CopyFrom(batch)
                 spoil(wrong)
                 yield wrong.SerializeToString()
-                yield _signed_again(wrong, stranger, wrong.signature.key_id)
-                yield _signed_again(wrong, stranger, stranger.key_id)
-            yield _signed_again(batch, stranger, batch.signature.key_id)
+                yield _rechain_and_sign(wrong, stranger, wrong.signature.key_id)
+                yield _rechain_and_sign(wrong, stranger, stranger.key_id)
+            yield _rechain_and_sign(batch, stranger, batch.signature.key_id)
             own = event_pb2.EventBatch()
             own.CopyFrom(batch)
             own.stream.controller = self._identity.controller
-            yield _signed_again(own, self._zone_key, self._signer.key_id)
-            yield _signed_again(own, self._zone_key, self._zone_key.key_id)
+            yield _rechain_and_sign(own, self._zone_key, self._signer.key_id)
+            yield _rechain_and_sign(own, self._zone_key, self._zone_key.key_id)
         rng = random.Random(len(self.originals))
         for number in range(FIELDS_SPOILED):
             batch = event_pb2.EventBatch.FromString(self.originals[number % len(self.originals)])
-            _spoil_field(rng, batch)
+            _mutate_field(rng, batch)
             yield batch.SerializeToString()
         yield b""
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        """Compares stream, numbers, events and signature. Unknown fields have no meaning."""
+        """Compares the stream, sequence numbers, events and signature. Ignores unknown fields."""
         try:
-            return _said(event_pb2.EventBatch.FromString(data)) == _said(event_pb2.EventBatch.FromString(original))
+            return _signed_fields(event_pb2.EventBatch.FromString(data)) == _signed_fields(
+                event_pb2.EventBatch.FromString(original)
+            )
         except DecodeError:
             return False
 
     def take(self, data: bytes) -> str:
-        """Returns the reason, or ACCEPTED if an event took effect."""
+        """Returns the rejection reason, or ACCEPTED if an event took effect."""
         try:
             batch = event_pb2.EventBatch.FromString(data)
         except DecodeError:
@@ -115,7 +117,7 @@ class Batches:
             result = proposal.receive(self._peer, batch)
         except InvalidWrite:
             return "MALFORMED"
-        reason = self._why_refused(batch) if result is ReceiveResult.QUARANTINED else result.value
+        reason = self._rejection_reason(batch) if result is ReceiveResult.QUARANTINED else result.value
         before = self.state()
         if not proposal.is_empty:
             built = proposal.build(os.urandom(16), "r1", 1)
@@ -125,11 +127,11 @@ class Batches:
         if result is ReceiveResult.ACCEPTED:
             # The batch waits for a key or a record that will never come. The next case needs the stream without it.
             waits = self._state.streams[stream_from_message(batch.stream)].waiting_reason
-            self._state = self._replayed()
+            self._state = self._replay_log()
             return f"HELD_{waits}"
         return reason
 
-    def _why_refused(self, batch: event_pb2.EventBatch) -> str:
+    def _rejection_reason(self, batch: event_pb2.EventBatch) -> str:
         state, stream = self._state, stream_from_message(batch.stream)
         head = StreamHead(state.received(stream), state.chain_hash(stream))
         return check_received_batch(
@@ -139,11 +141,11 @@ class Batches:
     def is_genuine(self, original: bytes) -> bool:
         """Applies the batch, and restores the state."""
         outcome = self.take(original)
-        self._state = self._replayed()
+        self._state = self._replay_log()
         return outcome == "ACCEPTED"
 
     def state(self) -> object:
-        """Returns what is in effect."""
+        """Returns the effective state."""
         state = self._state
         own = self._identity.controller
         return (
@@ -157,20 +159,20 @@ class Batches:
         )
 
     def resident_mib(self) -> int:
-        """Returns the memory of this process."""
+        """Returns the resident memory of this process."""
         return resident_mib()
 
-    def _replayed(self) -> FederationState:
+    def _replay_log(self) -> FederationState:
         state = FederationState(self._identity.controller, Ed25519Verifier(), self._root_key)
         for data in self._commits:
             commit = event_pb2.Commit.FromString(data)
             state.apply(commit.offset, commit)
         return state
 
-    def _following(self, genuine: bytes) -> Iterator[event_pb2.EventBatch]:
+    def _first_missing_batches(self, genuine: bytes) -> Iterator[event_pb2.EventBatch]:
         """Returns the first missing batch of each of the zone's streams."""
         seen = set()
-        for content in BundleReader(BytesIO(genuine), _Believed()).contents():
+        for content in BundleReader(BytesIO(genuine), _TrustAll()).contents():
             for batch in content.batches:
                 stream = stream_from_message(batch.stream)
                 if stream not in seen and batch.first_sequence == self._state.received(stream) + 1:
@@ -178,14 +180,14 @@ class Batches:
                 seen.add(stream)
 
 
-class _Believed:
-    """Accepts every file, because this process made it."""
+class _TrustAll:
+    """Accepts every file, because this process created it."""
 
     def verify_signature(self, *_: Any) -> bool:
         return True
 
 
-async def _log_of(federation: LocalFederation) -> list[bytes]:
+async def _read_region_log(federation: LocalFederation) -> list[bytes]:
     log = EtcdLog(EtcdAccess([federation.etcd_endpoint(REGION)]), federation.log_prefix(REGION))
     await log.open(os.urandom(16))
     commits: list[bytes] = []
@@ -195,12 +197,12 @@ async def _log_of(federation: LocalFederation) -> list[bytes]:
     return commits
 
 
-def _root_of(federation: LocalFederation) -> bytes:
+def _read_root_key(federation: LocalFederation) -> bytes:
     lines = federation.config_path(REGION).read_text().splitlines()
     return bytes.fromhex(next(x.split('"')[1] for x in lines if x.startswith("root_public_key")))
 
 
-def _said(batch: event_pb2.EventBatch) -> object:
+def _signed_fields(batch: event_pb2.EventBatch) -> object:
     return (
         batch.stream.domain,
         batch.stream.controller,
@@ -215,7 +217,7 @@ def _said(batch: event_pb2.EventBatch) -> object:
     )
 
 
-def _spoil_field(rng: random.Random, batch: event_pb2.EventBatch) -> None:
+def _mutate_field(rng: random.Random, batch: event_pb2.EventBatch) -> None:
     events = list(batch.events)
     match rng.randrange(5):
         case 0:
@@ -226,41 +228,41 @@ def _spoil_field(rng: random.Random, batch: event_pb2.EventBatch) -> None:
         case 2:
             batch.signature.chain_hash = mutate(rng, batch.signature.chain_hash, events)
         case 3:
-            batch.signature.key_id = _spoiled_text(rng, batch.signature.key_id)
+            batch.signature.key_id = _mutate_string(rng, batch.signature.key_id)
         case _:
-            batch.stream.controller = _spoiled_text(rng, batch.stream.controller)
+            batch.stream.controller = _mutate_string(rng, batch.stream.controller)
 
 
-def _spoiled_text(rng: random.Random, text: str) -> str:
+def _mutate_string(rng: random.Random, text: str) -> str:
     data = text.encode()
     return mutate(rng, data, [data]).decode(errors="replace")
 
 
-def _renamed(batch: event_pb2.EventBatch) -> None:
+def _change_domain(batch: event_pb2.EventBatch) -> None:
     batch.stream.domain = REGION
 
 
-def _other_lane(batch: event_pb2.EventBatch) -> None:
+def _change_lane(batch: event_pb2.EventBatch) -> None:
     is_audit = batch.stream.lane == stream_pb2.LANE_AUDIT
     batch.stream.lane = stream_pb2.LANE_CONTROL if is_audit else stream_pb2.LANE_AUDIT
 
 
-def _renumbered(batch: event_pb2.EventBatch) -> None:
+def _shift_sequence(batch: event_pb2.EventBatch) -> None:
     batch.first_sequence += 1
     batch.signature.sequence += 1
 
 
-def _without_last(batch: event_pb2.EventBatch) -> None:
+def _drop_last_event(batch: event_pb2.EventBatch) -> None:
     del batch.events[-1]
     batch.signature.sequence -= 1
 
 
-def _event_twice(batch: event_pb2.EventBatch) -> None:
+def _duplicate_last_event(batch: event_pb2.EventBatch) -> None:
     batch.events.append(batch.events[-1])
     batch.signature.sequence += 1
 
 
-def _signed_again(batch: event_pb2.EventBatch, signer: Ed25519Signer, key_id: str) -> bytes:
+def _rechain_and_sign(batch: event_pb2.EventBatch, signer: Ed25519Signer, key_id: str) -> bytes:
     """Returns the batch with a valid chain and signature for its events, under any key id."""
     stream = stream_from_message(batch.stream)
     wrong = event_pb2.EventBatch()

@@ -1,6 +1,6 @@
-"""Hostile bundles, sent to a running controller over gRPC. `hostile` adds the random faults.
+"""Hostile bundles, sent to a running controller over gRPC. `attack` adds the random mutations.
 
-The controller is a region without any events of the zone, so that every accepted event is noticed.
+The controller is a region with none of the zone's events, so that every accepted event is detected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ BOMB_BYTES = 256 * 1024 * 1024
 
 @contextmanager
 def bundles(directory: Path) -> Iterator[Bundles]:
-    """Runs a region, and makes a bundle of its zone."""
+    """Runs a region, and exports a bundle from its zone."""
     with LocalFederation(directory / "federation", plans("manual"), setup=Setup.PLAINTEXT) as federation:
         genuine = export_zone_bundle(federation)
         with region_from_before(federation), grpc.insecure_channel(federation.address(REGION)) as channel:
@@ -89,11 +89,11 @@ class Bundles:
         yield b""
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        """Compares the signed content and the signer. Nothing else in the file has a meaning."""
+        """Compares the signed content and the signer. Ignores the rest of the file."""
         return _parts(data) == _parts(original)
 
     def take(self, data: bytes) -> str:
-        """Returns the reason, or ACCEPTED if anything was imported."""
+        """Returns the rejection reason, or ACCEPTED if anything was imported."""
         outcome = self._import(data, check_only=False)
         return "ACCEPTED" if outcome == "APPLIED" else outcome
 
@@ -102,9 +102,7 @@ class Bundles:
         return self._import(original, check_only=True) == "VALID"
 
     def state(self) -> object:
-        """Returns how much of each stream of other controllers the region has, with chain hashes, and all known
-        nodes. There are none.
-        """
+        """Returns the region's position and chain hash in other controllers' streams, and its nodes (none)."""
         listed = self._streams.ListStreams(controller_pb2.ListStreamsRequest(), timeout=TIMEOUT_S)
         known = self._nodes.ListNodes(node_pb2.ListNodesRequest(), timeout=TIMEOUT_S)
         return (
@@ -113,7 +111,7 @@ class Bundles:
         )
 
     def resident_mib(self) -> int:
-        """Returns the memory of the region's process."""
+        """Returns the resident memory of the region's process."""
         return resident_mib(self._pid)
 
     def _import(self, data: bytes, *, check_only: bool) -> str:
@@ -178,15 +176,15 @@ def _sha256(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-def _to_another(manifest: bundle_pb2.Manifest) -> None:
+def _wrong_audience(manifest: bundle_pb2.Manifest) -> None:
     manifest.audience = "region-b-control"
 
 
-def _of_another(manifest: bundle_pb2.Manifest) -> None:
+def _wrong_exporter(manifest: bundle_pb2.Manifest) -> None:
     manifest.exporter = "edge-zone-a2-control"
 
 
-def _for_another_domain(manifest: bundle_pb2.Manifest) -> None:
+def _wrong_exporter_domain(manifest: bundle_pb2.Manifest) -> None:
     manifest.exporter_domain = "edge-zone-a2"
 
 
@@ -194,7 +192,7 @@ def _expired(manifest: bundle_pb2.Manifest) -> None:
     manifest.expire_time.FromMilliseconds(1)
 
 
-def _without_time(manifest: bundle_pb2.Manifest) -> None:
+def _no_expiry(manifest: bundle_pb2.Manifest) -> None:
     manifest.ClearField("expire_time")
 
 
@@ -214,15 +212,15 @@ def _range_missing(manifest: bundle_pb2.Manifest) -> None:
     del manifest.ranges[0]
 
 
-def _other_head(manifest: bundle_pb2.Manifest) -> None:
+def _wrong_chain_hash(manifest: bundle_pb2.Manifest) -> None:
     manifest.ranges[0].chain_hash = bytes(32)
 
 
-def _other_hash(manifest: bundle_pb2.Manifest) -> None:
+def _wrong_segment_hash(manifest: bundle_pb2.Manifest) -> None:
     manifest.segments[0].sha256 = bytes(32)
 
 
-def _endless(manifest: bundle_pb2.Manifest) -> None:
+def _oversized_segment(manifest: bundle_pb2.Manifest) -> None:
     manifest.segments[0].size = 2**32 - 1
 
 
@@ -230,35 +228,35 @@ def _encrypted(manifest: bundle_pb2.Manifest) -> None:
     manifest.encryption.recipient_key_id = "0" * 16
 
 
-def _roots_of_strangers(manifest: bundle_pb2.Manifest) -> None:
+def _foreign_roots(manifest: bundle_pb2.Manifest) -> None:
     manifest.root_chain.append(sign_rotation([], bytes(32), Ed25519Signer.generate(), Ed25519Signer.generate()))
 
 
 def _roots_unsigned(manifest: bundle_pb2.Manifest) -> None:
-    _roots_of_strangers(manifest)
+    _foreign_roots(manifest)
     manifest.root_chain[0].endorsement = bytes(64)
 
 
-def _roots_without_end(manifest: bundle_pb2.Manifest) -> None:
-    _roots_of_strangers(manifest)
+def _oversized_root_chain(manifest: bundle_pb2.Manifest) -> None:
+    _foreign_roots(manifest)
     manifest.root_chain.extend([manifest.root_chain[0]] * 10_000)
 
 
 _SPOILED = (
-    _roots_of_strangers,
+    _foreign_roots,
     _roots_unsigned,
-    _roots_without_end,
-    _to_another,
-    _of_another,
-    _for_another_domain,
+    _oversized_root_chain,
+    _wrong_audience,
+    _wrong_exporter,
+    _wrong_exporter_domain,
     _expired,
-    _without_time,
+    _no_expiry,
     _no_volume,
     _range_beyond,
     _range_twice,
     _range_missing,
-    _other_head,
-    _other_hash,
-    _endless,
+    _wrong_chain_hash,
+    _wrong_segment_hash,
+    _oversized_segment,
     _encrypted,
 )

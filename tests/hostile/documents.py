@@ -1,6 +1,4 @@
-"""Hostile documents and certificates. The controller's functions that read them are called in this process. `hostile`
-adds the random faults.
-"""
+"""Hostile documents and certificates, passed to the controller's parsers. `attack` adds the random mutations."""
 
 from __future__ import annotations
 
@@ -35,17 +33,17 @@ from tests.hostile.in_process import InProcess, target_factory
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 NOW_MS = int(NOW.timestamp() * 1000)
 
-#: When the authorities were created: early enough for certificates that have expired since.
+#: When the CAs were created: early enough for certificates that have expired since.
 FOUNDED = NOW - timedelta(days=100)
 
 PAYLOAD_DIGEST = hashlib.sha256(b"souverix-rempart 1.4.7").hexdigest()
 
-#: Nesting depth that no recursive reader survives.
+#: A nesting depth that overflows any recursive parser.
 DEEP = 100_000
 
 
 class _Evidence(InProcess):
-    """An artifact whose verdict depends on a document that is replaced."""
+    """An artifact whose verdict depends on the document under attack."""
 
     def __init__(self) -> None:
         self._signer = CryptoSigner.generate_ed25519()
@@ -60,11 +58,11 @@ class _Evidence(InProcess):
         self._trust = SupplyTrust("zone", (read_signer(entry),), demands, 0, "sha256:trust")
         self._sbom = _document(_components(4))
         self._envelopes = [
-            self._enveloped("https://slsa.dev/provenance/v1", _PROVENANCE),
-            self._enveloped("https://cyclonedx.org/bom", json.loads(self._sbom)),
+            self._build_envelope("https://slsa.dev/provenance/v1", _PROVENANCE),
+            self._build_envelope("https://cyclonedx.org/bom", json.loads(self._sbom)),
         ]
 
-    def _enveloped(self, kind: str, predicate: Any, signer: CryptoSigner | None = None) -> bytes:
+    def _build_envelope(self, kind: str, predicate: Any, signer: CryptoSigner | None = None) -> bytes:
         statement = {
             "_type": "https://in-toto.io/Statement/v1",
             "subject": [{"name": "image", "digest": {"sha256": PAYLOAD_DIGEST}}],
@@ -75,7 +73,7 @@ class _Evidence(InProcess):
         envelope.sign(signer or self._signer)
         return json.dumps(envelope.to_dict()).encode()
 
-    def _judged(self, envelopes: Sequence[bytes], sbom: bytes) -> Verification:
+    def _verify_evidence(self, envelopes: Sequence[bytes], sbom: bytes) -> Verification:
         digest = sha256_digest(self._sbom)
         spec = artifact_pb2.ArtifactSpec(
             kind=supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE,
@@ -101,7 +99,7 @@ _PROVENANCE = {
 
 
 class _Envelopes(_Evidence):
-    """DSSE envelopes instead of the one with the provenance."""
+    """Hostile replacements for the DSSE envelope that holds the provenance."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -109,7 +107,7 @@ class _Envelopes(_Evidence):
 
     def crafted(self) -> Iterator[bytes]:
         stranger = CryptoSigner.generate_ed25519()
-        yield self._enveloped("https://slsa.dev/provenance/v1", _PROVENANCE, stranger)
+        yield self._build_envelope("https://slsa.dev/provenance/v1", _PROVENANCE, stranger)
         genuine = json.loads(self.originals[0])
         other = json.loads(self._envelopes[1])
         yield json.dumps({**genuine, "payload": other["payload"]}).encode()
@@ -123,34 +121,34 @@ class _Envelopes(_Evidence):
         yield b""
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        return _meaning(data) == _meaning(original)
+        return _normalize_envelope(data) == _normalize_envelope(original)
 
     def take(self, data: bytes) -> str:
-        return self._outcome(self._judged([data, self._envelopes[1]], self._sbom))
+        return self._outcome(self._verify_evidence([data, self._envelopes[1]], self._sbom))
 
     def is_genuine(self, original: bytes) -> bool:
         return self.take(original) == "ACCEPTED"
 
 
-def _meaning(envelope: bytes) -> object:
-    """Returns the content of an envelope and its signers, without anything that has no meaning."""
+def _normalize_envelope(envelope: bytes) -> object:
+    """Returns an envelope's content and signers in a normalized form."""
     try:
-        found = json.loads(envelope)
+        document = json.loads(envelope)
         return (
-            found["payloadType"],
-            _unpadded(found["payload"]),
-            {_unpadded(signature["sig"]) for signature in found["signatures"]},
+            document["payloadType"],
+            _decode_base64(document["payload"]),
+            {_decode_base64(signature["sig"]) for signature in document["signatures"]},
         )
     except (ValueError, KeyError, TypeError, RecursionError, binascii.Error):
         return envelope
 
 
-def _unpadded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return base64.b64decode(text)
 
 
 class _Sboms(_Evidence):
-    """CycloneDX documents instead of the one of the artifact."""
+    """Hostile replacements for the artifact's CycloneDX SBOM."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -173,7 +171,7 @@ class _Sboms(_Evidence):
 
     def take(self, data: bytes) -> str:
         """A valid document is rejected because of its digest, an invalid one for its own reason."""
-        outcome = self._outcome(self._judged(self._envelopes, data))
+        outcome = self._outcome(self._verify_evidence(self._envelopes, data))
         try:
             read_sbom(data)
         except BadDocument as error:
@@ -205,8 +203,8 @@ class _Issued(InProcess):
     """A fleet's CAs and a zone controller's certificate."""
 
     def __init__(self) -> None:
-        self._root = _founded()
-        self._zone = _below(self._root, "edge-zone-a1")
+        self._root = _create_root_ca()
+        self._zone = _create_child_ca(self._root, "edge-zone-a1")
         self._key = new_tls_key()
 
     def _leaf(self, authority: IssuingCa, at: datetime = NOW, lifetime: timedelta | None = None) -> x509.Certificate:
@@ -231,8 +229,8 @@ class _Certificates(_Issued):
     def crafted(self) -> Iterator[bytes]:
         yield to_der(self._leaf(self._zone, NOW - timedelta(days=90), timedelta(days=30)))
         yield to_der(self._leaf(self._zone, NOW + timedelta(days=30)))
-        yield to_der(self._leaf(_below(_founded(), "edge-zone-a1")))
-        yield to_der(self._leaf(_below(self._root, "edge-zone-a2")))
+        yield to_der(self._leaf(_create_child_ca(_create_root_ca(), "edge-zone-a1")))
+        yield to_der(self._leaf(_create_child_ca(self._root, "edge-zone-a2")))
         yield to_der(self._leaf(self._root))
         yield to_der(self._zone.certificate)
         yield to_der(self._root.certificate)
@@ -261,8 +259,8 @@ class _Chains(_Issued):
         self.originals = [self._chain(self._zone)]
 
     def crafted(self) -> Iterator[bytes]:
-        yield self._chain(_below(_founded(), "edge-zone-a1"))
-        yield self._chain(_founded())
+        yield self._chain(_create_child_ca(_create_root_ca(), "edge-zone-a1"))
+        yield self._chain(_create_root_ca())
         genuine = parse_pem(self.originals[0])
         yield to_pem(genuine[:1])
         yield to_pem(genuine[1:])
@@ -284,11 +282,11 @@ class _Chains(_Issued):
         return self.take(original) == "ACCEPTED"
 
 
-def _founded() -> IssuingCa:
+def _create_root_ca() -> IssuingCa:
     return new_root(new_tls_key(), "fleet.example", "global", FOUNDED)
 
 
-def _below(authority: IssuingCa, domain: str) -> IssuingCa:
+def _create_child_ca(authority: IssuingCa, domain: str) -> IssuingCa:
     key = new_tls_key()
     certificate = authority.issue_ca(key.public_key(), domain, FOUNDED)
     return IssuingCa(key, (certificate, *authority.certificates))

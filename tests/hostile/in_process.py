@@ -11,19 +11,19 @@ from tools.benchmarks.resident import resident_mib
 
 
 class InProcess:
-    """A target without state."""
+    """A stateless target."""
 
     def state(self) -> object:
         """Returns nothing, because there is no state."""
         return None
 
     def resident_mib(self) -> int:
-        """Returns the memory of this process."""
+        """Returns the resident memory of this process."""
         return resident_mib()
 
 
 def target_factory(target: Callable[[], Any]) -> Callable[[Path], Any]:
-    """Creates a target that needs no directory, in the form that `hostile` expects."""
+    """Creates a target that needs no directory, in the form that `attack` expects."""
 
     @contextmanager
     def in_no_directory(_: Path) -> Iterator[Any]:

@@ -1,7 +1,6 @@
-"""Hostile frames of agents and relays, with random faults. They are checked by the controller's functions, without a
-stream.
+"""Randomly mutated agent and relay frames, passed directly to the controller's validation functions.
 
-`mutations(count, seed)` yields cases. `evaluate(case)` returns the result of one. Equal seeds give equal cases.
+`mutations(count, seed)` yields cases deterministically, and `evaluate(case)` returns a case's result.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ MAX_INSERTED = 256
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One damaged frame. `kind` is hello, proof, replay or buffered_reports."""
+    """One mutated frame. `kind` is hello, proof, replay or buffered_reports."""
 
     number: int
     kind: str
@@ -57,7 +56,7 @@ class Case:
 
 
 def mutations(count: int, seed: int) -> Iterator[Case]:
-    """Yields damaged frames. Equal seeds give equal frames."""
+    """Yields mutated frames. The same seed always yields the same frames."""
     rng = random.Random(seed)
     genuine = originals()
     kinds = sorted(genuine)
@@ -78,25 +77,23 @@ def evaluate(case: Case) -> str:
     """Returns why the controller's checks reject a frame, or "ACCEPTED". Never raises."""
     try:
         if case.kind == "buffered_reports":
-            return _judge_buffered_reports(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
+            return _evaluate_buffered_reports(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
         request = nodelink_pb2.ConnectRequest.FromString(case.frame)
     except DecodeError:
         return "UNDECODABLE"
     match request.WhichOneof("kind"):
         case "hello":
-            return _judge_hello(request.hello)
+            return _evaluate_hello(request.hello)
         case "proof":
-            return _judge_proof(request.proof)
+            return _evaluate_proof(request.proof)
         case "replay_chunk":
-            return _judge_chunk(request.replay_chunk, check_end)
+            return _evaluate_chunk(request.replay_chunk, check_end)
         case _:
             return "OUT_OF_PLACE"
 
 
 def is_equivalent(case: Case) -> bool:
-    """Returns whether a damaged frame still means the same as the original. Protobuf can encode the same message in
-    many ways.
-    """
+    """Returns whether a mutated frame is equivalent to the original. Protobuf encodings are not unique."""
     if case.kind == "buffered_reports":
         frame = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame).buffered_reports
         meant = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.original).buffered_reports
@@ -113,7 +110,7 @@ def is_equivalent(case: Case) -> bool:
 
 
 def _reports() -> list[bytes]:
-    found = []
+    reports = []
     for sequence in range(1, REPORTS + 1):
         if sequence % 2:
             state = node_pb2.ActualState(components=running_app(f"v{sequence}"))
@@ -121,8 +118,8 @@ def _reports() -> list[bytes]:
         else:
             seen = observation_pb2.Inventory(hostname=NODE, kernel=f"k{sequence}")
             report = nodelink_pb2.Report(sequence=sequence, inventory=seen)
-        found.append(report.SerializeToString(deterministic=True))
-    return found
+        reports.append(report.SerializeToString(deterministic=True))
+    return reports
 
 
 def _chunk(sign: Callable[[int, bytes], bytes]) -> nodelink_pb2.ReplayChunk:
@@ -159,7 +156,7 @@ def originals() -> dict[str, bytes]:
     return {kind: message.SerializeToString() for kind, message in messages.items()}
 
 
-# Damaged bytes.
+# Byte-level mutations.
 
 
 def _flip(data: bytes, rng: random.Random) -> bytes:
@@ -169,7 +166,7 @@ def _flip(data: bytes, rng: random.Random) -> bytes:
     return bytes(changed)
 
 
-def _cut(data: bytes, rng: random.Random) -> bytes:
+def _truncate(data: bytes, rng: random.Random) -> bytes:
     return data[: rng.randrange(len(data))]
 
 
@@ -193,7 +190,14 @@ def _noise(data: bytes, rng: random.Random) -> bytes:
     return rng.randbytes(rng.randint(0, len(data)))
 
 
-_BYTE_MUTATIONS = {"flip": _flip, "cut": _cut, "drop": _drop, "insert": _insert, "repeat": _repeat, "noise": _noise}
+_BYTE_MUTATIONS = {
+    "flip": _flip,
+    "cut": _truncate,
+    "drop": _drop,
+    "insert": _insert,
+    "repeat": _repeat,
+    "noise": _noise,
+}
 
 
 # Chunks forged by an attacker who knows the protocol but has no key. The hash chain is recomputed.
@@ -204,11 +208,11 @@ def _reorder(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     chunk.reports[one], chunk.reports[other] = chunk.reports[other], chunk.reports[one]
 
 
-def _leave_out(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+def _omit_report(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     del chunk.reports[rng.randrange(len(chunk.reports))]
 
 
-def _say_twice(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+def _duplicate_report(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     chunk.reports.insert(0, chunk.reports[rng.randrange(len(chunk.reports))])
 
 
@@ -226,27 +230,27 @@ def _append(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
         chunk.reports.append(report.SerializeToString())
 
 
-def _from_the_future(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+def _skip_ahead(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     chunk.first_sequence += rng.choice((1, 1000, 2**40, 2**63))
 
 
-def _number_otherwise(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+def _change_chunk_number(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     chunk.number = rng.choice((0, 2, 7, 2**32 - 1))
 
 
-def _sign_otherwise(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
+def _sign_with_other_key(chunk: nodelink_pb2.ReplayChunk, rng: random.Random) -> None:
     chunk.signature = _OTHER_KEY.sign(chunk.chain_hash + rng.randbytes(8))
 
 
 _CHUNK_MUTATIONS: dict[str, Callable[[nodelink_pb2.ReplayChunk, random.Random], None]] = {
     "reorder": _reorder,
-    "leave out": _leave_out,
-    "say twice": _say_twice,
+    "leave out": _omit_report,
+    "say twice": _duplicate_report,
     "forge": _forge,
     "append": _append,
-    "from the future": _from_the_future,
-    "number otherwise": _number_otherwise,
-    "sign otherwise": _sign_otherwise,
+    "from the future": _skip_ahead,
+    "number otherwise": _change_chunk_number,
+    "sign otherwise": _sign_with_other_key,
 }
 
 
@@ -271,7 +275,7 @@ def _mutated_chunk(
 # The controller's checks.
 
 
-def _judge_hello(hello: nodelink_pb2.AgentHello) -> str:
+def _evaluate_hello(hello: nodelink_pb2.AgentHello) -> str:
     try:
         check_hello(hello)
     except ConnectionRejected as refusal:
@@ -286,7 +290,7 @@ def is_proof(hello: nodelink_pb2.AgentHello, proof: nodelink_pb2.AgentProof) -> 
     return _VERIFIER.verify(PUBLIC_KEY, message, proof.signature)
 
 
-def _judge_proof(proof: nodelink_pb2.AgentProof) -> str:
+def _evaluate_proof(proof: nodelink_pb2.AgentProof) -> str:
     hello = nodelink_pb2.AgentHello(node=NODE, source=SOURCE, agent_instance_id=INSTANCE_ID)
     return "ACCEPTED" if is_proof(hello, proof) else "PROOF_FAILED"
 
@@ -304,7 +308,7 @@ def _verify(message: bytes, signature: bytes) -> bool:
     return _VERIFIER.verify(_KEY.public_key, message, signature)
 
 
-def _judge_chunk(
+def _evaluate_chunk(
     chunk: nodelink_pb2.ReplayChunk,
     check: Callable[[StagedBacklog, nodelink_pb2.ReplayChunk], None],
     source: str = SOURCE,
@@ -322,7 +326,7 @@ def _judge_chunk(
     return "ACCEPTED"
 
 
-def _judge_buffered_reports(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
+def _evaluate_buffered_reports(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
     buffered_reports, batch = request.buffered_reports, request.buffered_reports.batch
     if not request.HasField("buffered_reports"):
         return "OUT_OF_PLACE"
@@ -330,11 +334,11 @@ def _judge_buffered_reports(request: relay_pb2.RelayLinkServiceConnectRequest) -
         return "NOT_TAKEN"
     if not batch.signature:
         return "SIGNATURE_INVALID"
-    return _judge_chunk(
+    return _evaluate_chunk(
         batch, _is_batch_signed, buffered_reports.source, buffered_reports.node, int(batch.first_sequence)
     )
 
 
 def content(chunk: nodelink_pb2.ReplayChunk) -> tuple[list[bytes], int]:
-    """Returns what a chunk would change: its reports, and how many more wait."""
+    """Returns a chunk's significant content: its reports, and the number of remaining reports."""
     return list(chunk.reports), int(chunk.remaining_reports)

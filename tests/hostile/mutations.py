@@ -1,17 +1,17 @@
-"""Random faults in bytes. Equal seeds give equal faults."""
+"""Seeded random mutations of byte strings."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Sequence
 
-#: Maximum number of faults in one piece of data. With more, its first bytes are invalid, and nothing else is tested.
+#: The maximum number of mutations per input. More would corrupt its first bytes, and leave the rest untested.
 MAX_FAULTS = 3
 
 #: Maximum length of a piece that is deleted, repeated or moved.
 MAX_PIECE = 64
 
-#: Bytes that often cause errors in parsers: brackets and numbers of JSON, and too large lengths of protobuf and DER.
+#: Byte sequences that often break parsers: JSON brackets and numbers, and oversized protobuf and DER lengths.
 SPLINTERS = (
     b"{",
     b"[",
@@ -35,14 +35,14 @@ REPEATS = (1, 2, 500)
 
 
 def mutate(rng: random.Random, data: bytes, others: Sequence[bytes]) -> bytes:
-    """Returns the data with one to `MAX_FAULTS` faults. Some faults insert pieces of `others`."""
+    """Returns the data with one to `MAX_FAULTS` mutations, some of which insert pieces of `others`."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, MAX_FAULTS)):
-        _spoil(rng, changed, others)
+        _mutate_once(rng, changed, others)
     return bytes(changed)
 
 
-def _spoil(rng: random.Random, data: bytearray, others: Sequence[bytes]) -> None:
+def _mutate_once(rng: random.Random, data: bytearray, others: Sequence[bytes]) -> None:
     at = rng.randrange(len(data) + 1)
     length = rng.randint(1, MAX_PIECE)
     match rng.randrange(8):

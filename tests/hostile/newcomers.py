@@ -1,8 +1,7 @@
-"""Hostile machines that try to join with a one-time token and a certificate request. `hostile` adds the random
-faults.
+"""Hostile machines that try to enroll with a one-time token and a CSR. `attack` adds the random mutations.
 
-The enrollment service of a controller runs in this process, with its log, authority and clock. Its tokens and
-enrollments must not change.
+A controller's enrollment service runs in this process, with its log, CA and clock. Its tokens and enrollments must not
+change.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ TIMEOUT_S = 30.0
 #: Length of input that is far too long or too deep.
 DEEP = 100_000
 
-#: Number of requests with only one damaged field. Damaged bytes mostly make the whole message invalid.
+#: The number of requests with a single mutated field. Byte-level mutations usually invalidate the whole message.
 FIELDS_SPOILED = 600
 
 DOMAIN = "global"
@@ -88,16 +87,19 @@ class _Newcomers(InProcess):
         self._replica = host.replica
         self._issuer = host.issuer
         self._service = host.get(EnrollmentListener).service
-        #: Each case has its own address, because the controller limits the failures of one address.
+        #: Each case has its own address, because the controller rate-limits failures per address.
         self._hosts = itertools.count(1)
         self._secrets = {name: hashlib.sha256(name.encode()).digest() for name in _TOKENS}
-        thread.run(self._give_out())
+        thread.run(self._issue_tokens())
         self._request = new_csr(new_tls_key())
-        self.originals: Sequence[bytes] = [self._asked("spent", "edge-7"), self._asked("open", "edge-8")]
+        self.originals: Sequence[bytes] = [
+            self._build_request("spent", "edge-7"),
+            self._build_request("open", "edge-8"),
+        ]
         if self._answer(self.originals[0]) != "ACCEPTED":
             raise AssertionError("the first machine was not let in")
 
-    async def _give_out(self) -> None:
+    async def _issue_tokens(self) -> None:
         journal = self._replica.journal()
         await journal.submit(self._write_tokens)
 
@@ -117,7 +119,7 @@ class _Newcomers(InProcess):
             subject = f"{tokens.COLLECTION}/{name}"
             proposal.write(DOMAIN, subject, JOIN_TOKEN, record, principal="user:operator")
 
-    def _asked(
+    def _build_request(
         self, name: str, node: str, request: bytes | None = None, domain: str = DOMAIN, secret: bytes | None = None
     ) -> bytes:
         token = tokens.format_token(domain, name, secret or self._secrets[name])
@@ -126,30 +128,30 @@ class _Newcomers(InProcess):
 
     def crafted(self) -> Iterator[bytes]:
         another = new_csr(new_tls_key())
-        yield self._asked("spent", "edge-7", another)
-        yield self._asked("spent", "edge-9")
-        yield self._asked("open", "edge-9")
-        yield self._asked("open", "edge-7")
-        yield self._asked("expired", "edge-9")
-        yield self._asked("revoked", "edge-9")
+        yield self._build_request("spent", "edge-7", another)
+        yield self._build_request("spent", "edge-9")
+        yield self._build_request("open", "edge-9")
+        yield self._build_request("open", "edge-7")
+        yield self._build_request("expired", "edge-9")
+        yield self._build_request("revoked", "edge-9")
         # Valid for any new name, but not for the name of an existing machine.
-        yield self._asked("any", "edge-7", another)
-        yield self._asked("open", "edge-8", domain="region-a")
-        yield self._asked("open", "edge-8", secret=bytes(32))
-        yield self._asked("open", "edge-8", secret=self._secrets["spent"])
-        yield self._asked("none", "edge-8", secret=self._secrets["open"])
+        yield self._build_request("any", "edge-7", another)
+        yield self._build_request("open", "edge-8", domain="region-a")
+        yield self._build_request("open", "edge-8", secret=bytes(32))
+        yield self._build_request("open", "edge-8", secret=self._secrets["spent"])
+        yield self._build_request("none", "edge-8", secret=self._secrets["open"])
         for node in ("", "../edge-8", "Edge-8", "edge-8\n", "e" * 64, "ё"):
-            yield self._asked("open", node)
+            yield self._build_request("open", node)
         spoiled = self._request[:-4] + bytes(4)
         for request in (spoiled, self._request * 2, b"\x30\x80" * DEEP, bytes(5_000_000)):
-            yield self._asked("open", "edge-8", request)
-        yield from self._spoiled_fields()
+            yield self._build_request("open", "edge-8", request)
+        yield from self._mutated_requests()
         genuine = Request.FromString(self.originals[1])
         for token in ("", ".", "." * DEEP, genuine.token.upper(), genuine.token + "\n", "a" * 10**7):
             yield Request(token=token, node="edge-8", request=self._request).SerializeToString()
         yield b""
 
-    def _spoiled_fields(self) -> Iterator[bytes]:
+    def _mutated_requests(self) -> Iterator[bytes]:
         rng = random.Random(FIELDS_SPOILED)
         for _ in range(FIELDS_SPOILED):
             asked = Request.FromString(rng.choice(self.originals))
@@ -188,7 +190,7 @@ class _Newcomers(InProcess):
         return "ACCEPTED"
 
     def is_genuine(self, original: bytes) -> bool:
-        """Decides as the service does, but writes nothing, because an open token would be used up."""
+        """Runs the service's checks without writing, because a write would consume an unused token."""
         asked = Request.FromString(original)
         key = verify_csr(asked.request)
         newcomer = TokenApplicant(asked.node, tokens.parse_token(asked.token), public_key_hash(key), "here")
@@ -229,16 +231,16 @@ def newcomers(directory: Path) -> Iterator[_Newcomers]:
     thread = _Thread()
     alive = assemble(load_config(layout.config_path(DOMAIN)))
     try:
-        host = thread.run(_lives(alive))
+        host = thread.run(_start_host(alive))
         try:
             yield _Newcomers(thread, host)
         finally:
-            thread.run(_ends(alive))
+            thread.run(_stop_host(alive))
     finally:
         thread.end()
 
 
-async def _lives(alive: Any) -> Host:
+async def _start_host(alive: Any) -> Host:
     host: Host = await alive.__aenter__()
     host.start()
     replica = host.replica
@@ -249,5 +251,5 @@ async def _lives(alive: Any) -> Host:
     return host
 
 
-async def _ends(alive: Any) -> None:
+async def _stop_host(alive: Any) -> None:
     await alive.__aexit__(None, None, None)

@@ -1,5 +1,4 @@
-"""Hostile streams of agents and relays: the stream of a reconnecting node, and reports that a relay stored. `hostile`
-adds the random faults.
+"""Hostile streams from reconnecting nodes, and hostile reports from relays. `attack` adds the random mutations.
 
 A stream counts as accepted if its session becomes LIVE, because the node would then get commands. The handshake uses
 the controller's own checks and state machine.
@@ -24,7 +23,7 @@ CRAFTED = 1_600
 
 SEED = 35
 
-#: Number of bytes for the length of a frame, as in gRPC.
+#: The size of a frame's length prefix, as in gRPC.
 LENGTH_BYTES = 4
 
 
@@ -34,31 +33,31 @@ class _ReturningNodes(InProcess):
     def __init__(self) -> None:
         self._frames = links.originals()
         self._genuine = [self._frames[kind] for kind in ("hello", "proof", "replay")]
-        self.originals: Sequence[bytes] = [_joined(self._genuine)]
+        self.originals: Sequence[bytes] = [_join_frames(self._genuine)]
 
     def crafted(self) -> Iterator[bytes]:
         hello, proof, replay = self._genuine
-        yield _joined([hello])
-        yield _joined([hello, replay])
-        yield _joined([proof, hello, replay])
-        yield _joined([replay, proof, hello])
-        yield _joined([hello, hello, proof, replay])
-        yield _joined([hello, proof, replay, replay])
-        yield _joined([hello, proof, replay, proof])
-        for changed in _foreign_words(hello):
-            yield _joined([changed, proof, replay])
+        yield _join_frames([hello])
+        yield _join_frames([hello, replay])
+        yield _join_frames([proof, hello, replay])
+        yield _join_frames([replay, proof, hello])
+        yield _join_frames([hello, hello, proof, replay])
+        yield _join_frames([hello, proof, replay, replay])
+        yield _join_frames([hello, proof, replay, proof])
+        for changed in _foreign_handshakes(hello):
+            yield _join_frames([changed, proof, replay])
         places = {"hello": 0, "proof": 1, "replay": 2}
         for case in links.mutations(CRAFTED, SEED):
             if case.kind in places:
                 frames = [hello, proof, replay]
                 frames[places[case.kind]] = case.frame
-                yield _joined(frames)
+                yield _join_frames(frames)
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        return _meaning(data) == _meaning(original)
+        return _significant_content(data) == _significant_content(original)
 
     def take(self, data: bytes) -> str:
-        frames = _parted(data)
+        frames = _split_frames(data)
         if frames is None:
             return "UNDECODABLE"
         try:
@@ -66,7 +65,7 @@ class _ReturningNodes(InProcess):
         except DecodeError:
             return "UNDECODABLE"
         session = NodeSession(links.TOKEN)
-        return _course(session, requests) or (
+        return _run_session(session, requests) or (
             "ACCEPTED" if session.state is SessionState.LIVE else f"{session.state.name}_LEFT"
         )
 
@@ -74,8 +73,8 @@ class _ReturningNodes(InProcess):
         return self.take(original) == "ACCEPTED"
 
 
-def _course(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest]) -> str:
-    """Moves a session as the frames of a stream would. Returns why it was ended or isolated, or an empty string."""
+def _run_session(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest]) -> str:
+    """Feeds a stream's frames to a session. Returns why it was closed or isolated, or an empty string."""
     if not requests or not requests[0].HasField("hello"):
         return "NO_HANDSHAKE"
     hello = requests[0].hello
@@ -124,7 +123,7 @@ def _backlog(
     return ""
 
 
-def _foreign_words(hello: bytes) -> Iterator[bytes]:
+def _foreign_handshakes(hello: bytes) -> Iterator[bytes]:
     """Returns handshakes of another node, process or state directory, with another key, and without a backlog."""
     for field, value in (
         ("node", "n2"),
@@ -138,11 +137,12 @@ def _foreign_words(hello: bytes) -> Iterator[bytes]:
         yield request.SerializeToString()
 
 
-def _meaning(data: bytes) -> object:
-    """Returns the meaning of a stream: who connects, with which proof, and which reports wait. Backlog size, agent
-    version and heartbeats are not signed, so they do not count.
+def _significant_content(data: bytes) -> object:
+    """Returns a stream's significant content: the node's identity, its proof and its pending reports.
+
+    The backlog size, agent version and heartbeats are unsigned, and so are ignored.
     """
-    frames = _parted(data)
+    frames = _split_frames(data)
     if frames is None:
         return data
     try:
@@ -166,12 +166,12 @@ def _meaning(data: bytes) -> object:
     return contents
 
 
-def _joined(frames: Sequence[bytes]) -> bytes:
+def _join_frames(frames: Sequence[bytes]) -> bytes:
     return b"".join(len(frame).to_bytes(LENGTH_BYTES, "big") + frame for frame in frames)
 
 
-def _parted(data: bytes) -> list[bytes] | None:
-    """Returns the frames of a stream, or None if a length is beyond its end, which ends the connection."""
+def _split_frames(data: bytes) -> list[bytes] | None:
+    """Splits a stream into frames. Returns None if a length prefix overruns it, which closes the connection."""
     frames, at = [], 0
     while at < len(data):
         length = int.from_bytes(data[at : at + LENGTH_BYTES], "big")
@@ -184,7 +184,7 @@ def _parted(data: bytes) -> list[bytes] | None:
 
 
 class _BufferedReports(InProcess):
-    """Reports of a node that a relay stored."""
+    """Node reports that a relay has buffered."""
 
     def __init__(self) -> None:
         self.originals: Sequence[bytes] = [links.originals()["buffered_reports"]]

@@ -1,4 +1,4 @@
-"""Hostile tokens of users, checked as for OIDC authentication. `hostile` adds the random faults."""
+"""Hostile user tokens, passed to OIDC authentication. `attack` adds the random mutations."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ _RULES = TokenRules(
 )
 
 
-class _PeoplesTokens(InProcess):
-    """The token of a user, as in the metadata of a call."""
+class _UserTokens(InProcess):
+    """A user's token, as sent in call metadata."""
 
     def __init__(self) -> None:
         self._key = generate_private_key(SECP256R1())
@@ -90,9 +90,7 @@ class _PeoplesTokens(InProcess):
         yield b""
 
     def _unsigned(self) -> Iterator[bytes]:
-        """Returns tokens without a signature, and tokens signed with a secret that everybody knows: the public key,
-        and its file.
-        """
+        """Returns unsigned tokens, and tokens that use the public key or its file as the signing secret."""
         claims = self.originals[0].split(b".")[1]
         for algorithm in ("none", "None", "HS256"):
             head = _encoded(json.dumps({"alg": algorithm, "typ": "JWT", "kid": "k1"}).encode())
@@ -102,7 +100,7 @@ class _PeoplesTokens(InProcess):
                 yield signed_part + b"." + _encoded(hmac.digest(secret, signed_part, hashlib.sha256))
 
     def is_same(self, data: bytes, original: bytes) -> bool:
-        """The text is signed. Base64 can encode the same signature in several ways."""
+        """Compares the signed text and the decoded signature, because Base64 encodings are not unique."""
         signed_part, _, signature = data.rpartition(b".")
         meant, _, genuine = original.rpartition(b".")
         return signed_part == meant and _decoded(signature) == _decoded(genuine)
@@ -129,4 +127,4 @@ def _decoded(text: bytes) -> object:
         return text
 
 
-peoples_tokens = target_factory(_PeoplesTokens)
+peoples_tokens = target_factory(_UserTokens)

@@ -1,4 +1,4 @@
-"""Runs the agent on a host whose /proc and /sys are below the directory in the last argument."""
+"""Runs the agent on a host whose /proc and /sys are under the directory in the last argument."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 @pytest.fixture(autouse=True, scope="module")
 def _quick_starts() -> Iterator[None]:
-    """Federations start their programs without importing them again."""
+    """Makes federations fork their programs, which saves the import time."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(local_federation, "start_process", forked_programs.start_process)
         yield

@@ -1,4 +1,4 @@
-"""Logs on a real etcd for end-to-end tests, connected directly or over a link with faults."""
+"""Logs on a real etcd for end-to-end tests, connected directly or over a fault-injecting proxy."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """A compromised controller, which accepts the same arguments as the real one.
 
-While the file `lie` beside its settings exists, it sends nodes the desired state in that file, whatever is declared.
+While the file `lie` exists next to its settings, it sends nodes the desired state in that file, instead of the declared
+one.
 """
 
 from __future__ import annotations

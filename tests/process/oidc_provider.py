@@ -37,9 +37,9 @@ class OidcProvider:
     life_s: int = 600
     #: The users who get no refresh tokens.
     not_renewed: Collection[str] = ()
-    #: Set to give tokens of another sign-in.
+    #: If set, tokens carry this nonce, as if from another sign-in.
     nonce: str = ""
-    #: Absent: it serves without TLS.
+    #: If None, the provider serves plaintext.
     tls: ssl.SSLContext | None = None
     #: The grants behind authorization codes and refresh tokens, which are single-use.
     _granted: dict[str, dict[str, str]] = field(default_factory=dict)

@@ -85,13 +85,13 @@ class _Metrics(metrics_service_pb2_grpc.MetricsServiceServicer):
         self._receiver = receiver
 
     def Export(self, request: Any, context: Any) -> Any:  # noqa: N802 the contract's name
-        found = {
+        metrics = {
             (_texts(part.resource.attributes)["service.name"], metric.name)
             for part in request.resource_metrics
             for scope in part.scope_metrics
             for metric in scope.metrics
         }
-        self._receiver.take_metrics(found)
+        self._receiver.take_metrics(metrics)
         return metrics_service_pb2.ExportMetricsServiceResponse()
 
 

@@ -1,4 +1,4 @@
-"""A client that writes all the time, as long as a test disturbs the controller or its log."""
+"""A client that writes continuously while a test disrupts the controller or its log."""
 
 from __future__ import annotations
 
@@ -14,13 +14,11 @@ RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class PolicyLoad:
-    """Writes policies one after another through whichever replica is leader, repeating each with its request_id until
-    it is acknowledged.
-    """
+    """Writes policies sequentially to the current leader, retrying each request ID until it is acknowledged."""
 
     def __init__(self, federation: LocalFederation, domain: str) -> None:
         self.acknowledged: list[str] = []
-        #: Errors after which the write was repeated.
+        #: Errors after which the write was retried.
         self.refusals: list[grpc.RpcError] = []
         self.unexpected: list[grpc.RpcError] = []
         self._domain = domain

@@ -27,5 +27,5 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 
 @pytest.fixture
 def site(federation: LocalFederation) -> Iterator[AgentSite]:
-    with new_site(federation, "site") as found:
-        yield found
+    with new_site(federation, "site") as running_site:
+        yield running_site

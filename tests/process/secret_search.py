@@ -1,4 +1,4 @@
-"""Looks for a secret in files and data, also where it is encoded or compressed."""
+"""Searches files and data for a secret, including in encoded or compressed form."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ _GZIP_MEMBER = bytes.fromhex("1f8b08")
 
 def files_leaking(directory: Path, text: str) -> set[str]:
     """Returns the files in a directory tree that contain a secret, in any form that `leaks` detects."""
-    found = set()
+    leaking_files = set()
     # `rglob` of Python 3.11 fails if a directory is deleted meanwhile.
     paths = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
     for file in filter(Path.is_file, paths):
-        # Some are short-lived, like the mark of an updater that runs.
+        # Some files are short-lived, such as a running updater's marker.
         with contextlib.suppress(FileNotFoundError):
             if not file.is_symlink() and leaks(file.read_bytes(), text):
-                found.add(str(file.relative_to(directory)))
-    return found
+                leaking_files.add(str(file.relative_to(directory)))
+    return leaking_files
 
 
 def leaks(data: bytes, text: str) -> bool:

@@ -1,4 +1,4 @@
-"""Runs the shipped updaters as another user or in another machine, and makes packages for them."""
+"""Runs the shipped updaters as another user or in another machine, and builds packages for them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
-"""Runs one of our modules in a process with a wrong wall clock: `python -m tests.process.skewed_clock FILE MODULE
-[ARGUMENT]...`.
+"""Runs a module with a skewed wall clock: `python -m tests.process.skewed_clock FILE MODULE [ARGUMENT]...`.
 
-The file has the difference in seconds, and may change. The monotonic clock stays right, as when the date of a machine
-is changed.
+FILE holds the skew in seconds, and may change. The monotonic clock is unaffected, as when a machine's date is set.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ def bend(ahead_s: Path) -> None:
 
     def exec_module(loader: SourceFileLoader, module: ModuleType) -> None:
         execute(loader, module)
-        # The type itself must stay, because extensions in other languages need it.
+        # The original type must remain, because native extensions need it.
         if vars(module).get("datetime") is datetime:
             vars(module)["datetime"] = Bent
 

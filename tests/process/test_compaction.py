@@ -39,7 +39,7 @@ def storage(client: Clients) -> controller_pb2.LogStorage:
 
 
 def write(client: Clients) -> None:
-    """Policies that fill segments, for nothing in them repeats."""
+    """Writes incompressible policies that fill segments."""
     for number in range(POLICIES):
         spec = policy_pb2.PolicySpec(version=f"v{number}")
         spec.components["app"].configuration.update({"filler": os.urandom(POLICY_BYTES // 2).hex()})
@@ -51,7 +51,7 @@ def write(client: Clients) -> None:
 
 
 def assert_whole(client: Clients) -> None:
-    """Every policy is there, and the log proves itself from its first commit on."""
+    """Asserts that every policy exists, and that the log verifies from its first commit."""
     assert client.policy_version(TOP, "p0") == "v0"
     assert client.policy_version(TOP, f"p{POLICIES - 1}") == f"v{POLICIES - 1}"
     request = audit_pb2.VerifyAuditRequest(all_lanes=True)

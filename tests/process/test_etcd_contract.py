@@ -31,5 +31,5 @@ class TestEtcdLog(StoredLogContract):
     @pytest.fixture
     def adapter(self, shared_etcd: EtcdProcess) -> NewLog:
         prefix = f"/contract/{uuid4()}"
-        # Only a supervised etcd gives space back.
+        # Only a supervised etcd reclaims disk space.
         return lambda: EtcdLog(EtcdAccess([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data)

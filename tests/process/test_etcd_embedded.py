@@ -39,7 +39,7 @@ asyncio.run(main())
 
 
 def is_running(pid: int) -> bool:
-    """Whether the process lives; one that has ended but was not waited for does not."""
+    """Returns whether the process is running. A zombie does not count."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:

@@ -23,7 +23,7 @@ from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 
 TTL_S = 100.0
 
-#: With it, a ping without an answer is given up after a tenth of a second.
+#: With this TTL, an unanswered ping times out after 0.1 s.
 SHORT_TTL_S = 0.6
 
 
@@ -78,7 +78,7 @@ async def etcd(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Etcd]:
 
 @asynccontextmanager
 async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> AsyncIterator[Lease]:
-    """A lease that is valid until a time, unless a ping prolongs it."""
+    """Provides a lease that expires at a given time unless a keep-alive renews it."""
     with grpc.insecure_channel(etcd.address) as channel:
         member = SimpleNamespace(address=etcd.address, blocking_lease=rpc.LeaseStub(channel))
         connection = Mock(

@@ -46,7 +46,7 @@ class Authority:
         return self.directory / "ca.pem"
 
     def issue(self, name: str) -> TlsFiles:
-        """A leaf for both ends of a connection on loopback."""
+        """Issues a leaf certificate for both loopback clients and servers."""
         key = ec.generate_private_key(ec.SECP256R1())
         certificate = (
             _unsigned(name, self.certificate.subject, key)

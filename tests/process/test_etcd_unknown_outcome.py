@@ -27,7 +27,7 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
 
 @pytest.fixture
 async def link(etcd: EtcdProcess) -> AsyncIterator[TcpProxy]:
-    """The way from the leader to etcd; everyone else reaches etcd directly."""
+    """The leader's link to etcd. All other clients connect directly."""
     async with TcpProxy("127.0.0.1", etcd.port) as proxy:
         yield proxy
 
@@ -103,7 +103,7 @@ async def test_unsent_append_is_reported_as_not_sent(
         link.cut()
         await until(lambda: link.connections == 0, "the cut")
         async with asyncio.timeout(PATIENCE_S):
-            # The client learns of the reset in its own time; from then on it sends nothing.
+            # The client detects the reset asynchronously, and sends nothing afterwards.
             with pytest.raises(LogUnavailable):
                 await log.head()
         with pytest.raises(LogUnavailable, match="no etcd member is reachable"):

@@ -94,7 +94,7 @@ def _nodes(client: Clients) -> int:
 
 
 def _ping(client: Clients) -> None:
-    """A command through this replica to the node and back."""
+    """Pings the node through this replica."""
     request = command_pb2.IssueCommandRequest(
         targets=command_pb2.Targets(domain=DOMAIN), action=command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
     )

@@ -45,7 +45,7 @@ def federation(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(CONSTANTS, "controller.features.access.ca_key.CHECK_INTERVAL_S", 0.3)
     monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.EARLIEST_RENEWAL_FRACTION", 0)
     monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.WORKER_TIMEOUT_S", 600)
-    # A signature can include the start of a process, and a slow machine is no slow PKCS#11 token.
+    # Signing can include starting a process, which must not cause a PKCS#11 timeout on a slow machine.
     monkeypatch.setitem(CONSTANTS, THREAD_WAIT, DEADLINE_S)
     monkeypatch.setitem(CONSTANTS, "controller.pki.signing_queue.MAX_WAIT_S", DEADLINE_S)
     plans = [
@@ -59,7 +59,7 @@ def federation(hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def issue_credentials(federation: LocalFederation, node: str) -> Credentials:
-    """Credentials that the controller's authority has issued earlier."""
+    """Credentials that the controller's CA has issued earlier."""
     now, key = datetime.now(UTC), new_tls_key()
     authority = store_of(federation, "global").load_ca(now)
     assert authority is not None
@@ -72,7 +72,7 @@ def store_of(federation: LocalFederation, domain: str) -> KeyStore:
 
 
 def renew(federation: LocalFederation, own: Credentials) -> bool:
-    """Asks as an agent does. The answer must be a valid certificate, or the error of the PKCS#11 token."""
+    """Requests a renewal as an agent does. The result must be a valid certificate or a PKCS#11 error."""
     request = new_csr(new_tls_key())
     asked = renewal_pb2.RenewCertificateRequest(
         certificate=to_der(own.leaf), request=request, signature=renewal.sign(own.key, b"", request)
@@ -107,7 +107,7 @@ def test_hsm_outage_blocks_only_certificate_issuance(federation: LocalFederation
         with hsm.removed():
             list(renewals)
             wait_until(lambda: "is not present" in item(federation), "the item")
-            # Failures do not count against the machine's rate.
+            # Failures do not count against the machine's rate limit.
             assert not any(renew(federation, nodes[0]) for _ in range(ISSUES_BURST + 1))
             token = ctl("create", "token", "--child", "zone", "-o", "json").json["fullToken"]
             join = ("join", token, "--log=sqlite", *federation.host_options("zone"))

@@ -41,7 +41,7 @@ def start(federation: LocalFederation, domain: str = ROOT) -> None:
 
 
 def stop(federation: LocalFederation, domain: str = ROOT) -> None:
-    """Stops a controller, once its last seen head knows its present log."""
+    """Stops a controller once its last seen head refers to its current log."""
     path = federation.data_dir(domain) / "last_seen_head.json"
     path.unlink(missing_ok=True)
     with federation.clients(domain) as client:
@@ -111,7 +111,7 @@ def test_a_root_without_its_log_refuses_to_start_until_it_is_restored(
     back_up(federation, tmp_path / "backup.tar")
     stop(federation)
     lose_log(federation)
-    # A supervisor starts it again and again.
+    # A supervisor would restart it repeatedly.
     assert expect_startup_failure(federation) == expect_startup_failure(federation)
     restore(federation, tmp_path / "backup.tar")
 
@@ -135,7 +135,7 @@ def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_p
     first.rename(log)
     assert expect_startup_failure(federation, "--abandon-log", first_id) != first_id
 
-    # The backup is of another log than the last seen head knows.
+    # The backup and the last seen head belong to different logs.
     lose_log(federation)
     restore(federation, tmp_path / "backup.tar")
     assert incarnation(federation) > after_abandoning

@@ -32,7 +32,7 @@ COMMITS = [b"%d" % number for number in range(2 * BATCH_COMMITS + 10)]
 
 
 class Interrupted(Exception):
-    """Ends a move."""
+    """Interrupts a log migration."""
 
 
 def interrupt(*_: object) -> None:

@@ -37,7 +37,7 @@ ROOT, REGION, ZONE, SIBLING = "global", "region-a", "edge-zone-a1", "edge-zone-a
 TREE = [
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
     DomainPlan(REGION, ROOT, kind="region", level="regional", log="sqlite"),
-    # Writes at the zone are the region's to make, so that they go over the link that is renewed.
+    # The region is the zone's master-of-record, so writes cross the link whose certificates are renewed.
     DomainPlan(ZONE, REGION, log="sqlite", master_of_record="region-a-control", can_modify_policies=False),
     DomainPlan(SIBLING, REGION, log="sqlite"),
 ]
@@ -113,7 +113,7 @@ def test_simulated_nodes_use_a_relay_certificate(mtls: MtlsFederation) -> None:
 
 
 def test_writer_identity_comes_from_the_certificate_and_not_metadata(mtls: MtlsFederation) -> None:
-    mtls.zone.create_policy(ZONE, "signed", "1")  # With metadata that names another.
+    mtls.zone.create_policy(ZONE, "signed", "1")  # The metadata names another principal.
     request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=50)
 
     def authors() -> set[str]:
@@ -174,7 +174,7 @@ def test_client_without_a_valid_certificate_is_rejected(mtls: MtlsFederation, tm
 
 
 def issue_client_tls(directory: Path, authority: IssuingCa, name: str = "admin") -> ClientTls:
-    """A user's certificate by any authority, as a client shows it."""
+    """Returns client TLS settings with a user certificate from the given CA."""
     key = new_tls_key()
     leaf = authority.issue(key.public_key(), Kind.USER, name, datetime.now(UTC))
     directory.mkdir()
@@ -184,7 +184,7 @@ def issue_client_tls(directory: Path, authority: IssuingCa, name: str = "admin")
 
 
 def test_zone_ca_cannot_issue_identities_for_a_sibling(mtls: MtlsFederation, tmp_path: Path) -> None:
-    """With all keys of zone a2's authority: its chain is good to TLS, and it is not the one that is known."""
+    """The attacker has zone a2's CA keys. Its chain passes TLS verification, but is not the registered one."""
     certificates = mtls.federation.certificates
     now = datetime.now(UTC)
     lost = read_ca(certificates.authority(SIBLING), None, now)
@@ -203,7 +203,7 @@ def test_zone_ca_cannot_issue_identities_for_a_sibling(mtls: MtlsFederation, tmp
 
 
 async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.ConnectResponse:
-    """The answer to an agent that calls itself a node, with the certificate of a directory."""
+    """Returns the response to an agent that claims to be a node, using the certificate in a directory."""
     credentials = TrustFiles.in_directory(directory).read()
     tls = ClientTls.from_credentials(credentials, get_node_server_name(credentials.controller_name()))
     hello = nodelink_pb2.AgentHello(
@@ -217,7 +217,7 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
 
 
 def test_impostor_is_rejected_without_recording_a_node_incident(mtls: MtlsFederation) -> None:
-    """An agent with another node's certificate calls itself n1, at the controller and at the relay."""
+    """An agent with another node's certificate claims to be n1, at the controller and at the relay."""
     federation = mtls.federation
     wait_until(lambda: mtls.is_live(NODE) and mtls.is_live(RELAY), "the agent and the relay")
     other = federation.certificates.leaf(ZONE, Kind.NODE, "n9")

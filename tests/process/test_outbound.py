@@ -41,7 +41,7 @@ class OutboundHarness:
     def alerted_resources(self) -> list[str]:
         """Returns the resource of each alert that announced a new attention item.
 
-        A leader that is killed before it has stored the answer leaves the message to the next one, with the same id.
+        If a leader is killed before it records the response, the next leader resends the message with the same ID.
         """
         # The receiver accepts all messages, but one that arrives just now may be in one list only.
         arrived = zip(self.hook.accepted, self.hook.bodies, strict=False)

@@ -63,7 +63,7 @@ class Tree:
         return digest
 
     def fetch(self, digest: str, *nodes: str, server: str = "") -> None:
-        """Fetches a payload as nodes of the zone, at once. Raises `PayloadError`."""
+        """Fetches a payload concurrently as several of the zone's nodes. Raises `PayloadError`."""
         servers = [server or self.federation.address(ZONE)]
 
         async def fetch_all() -> list[Path]:

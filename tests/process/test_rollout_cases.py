@@ -22,7 +22,7 @@ from tests.process.shipped_updaters import wrap_updater
 from tests.process.updated_nodes import CHECK, TOP, AgentSite, Node, Rollout
 from tools.lab.waiting import eventually, wait_until
 
-#: A rollout with this condition passes over a node until its door is open.
+#: A rollout with this condition skips a node until its door is open.
 IF_OPEN = ("--condition", "labels.door != shut")
 
 
@@ -240,7 +240,7 @@ def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: AgentSite)
     absent.start()
     new = site.add_node()
     site.await_reports()
-    # Each node has then been at the turn of every rollout.
+    # By then, every rollout has processed each node.
     site.run_job("restart", "restart app").wait_for_state("COMPLETED", succeeded=3)
     assert absent.starts() == new.starts() == ["app 1.0"]
     undo.wait_for_explanation("SAFE")

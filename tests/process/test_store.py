@@ -61,7 +61,7 @@ def holds(store: Path, subjects: int) -> bool:
 
 
 def find_log_lines(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
-    """The lines of a log message, of all starts."""
+    """Returns the log lines with a given message, across restarts."""
     lines = federation.processes[f"{DOMAIN}/r1"].log_path.read_text().splitlines()
     entries = [json.loads(line) for line in lines if line.startswith("{")]
     return [line for line in entries if line["message"] == message]

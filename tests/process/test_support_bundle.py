@@ -127,7 +127,7 @@ def test_controller_bundle_contains_no_secrets(federation: LocalFederation, tmp_
     assert "the replica is the leader" in files["doctor.txt"]
     assert files["logs/1-program.log"].endswith("the last line\n")
 
-    # The errors about wrong settings quote them.
+    # Errors about invalid settings quote their values.
     mistakes = {"https://bot": f"{garden.plant()} bot", "[telemetry]": f'[telemetry]\ntoken = "{garden.plant()}"'}
     if federation.setup is Setup.OFFLINE_CA:
         mistakes["[ca]"] = f'[ca]\npassphrase_file = "{garden.plant()}"'

@@ -43,7 +43,7 @@ class TelemetryHarness:
         return done.out, line.removeprefix("trace ")
 
     def wait_for_spans(self, trace_id: str, names: set[str]) -> list[SeenSpan]:
-        """The spans of a trace, once these have come."""
+        """Waits for the given spans, and returns all spans of the trace."""
 
         def missing() -> set[str]:
             return names - {span.name for span in self.receiver.spans(trace_id)}

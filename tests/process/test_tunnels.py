@@ -82,7 +82,7 @@ class TunnelSite:
 
     @contextmanager
     def echo(self, node: str, user: str = "alice") -> Iterator[tuple[socket.socket, Any]]:
-        """Yields a connection that has carried a byte, and the program that forwards it."""
+        """Yields a connection that has transferred a byte, and the program that forwards it."""
         port = free_port(())
         with self.running(f"port-forward {node} echo --local-port {port}", user) as program:
             wait_for_text(program, f"127.0.0.1:{port}")
@@ -99,7 +99,7 @@ class TunnelSite:
         done: Any = threading.Event()
         with user_client(self.federation, user=user) as client:
             try:
-                # A call ends when nothing refers to it.
+                # A call is cancelled when it is garbage-collected.
                 replies = client.stream(lambda: chain(requests, iter(done.wait, True)))
                 yield replies
             finally:
@@ -292,7 +292,7 @@ def test_tunnel_counts_against_the_daily_quota(site: TunnelSite) -> None:
     site.log.write_text("a line of the log\n" * 100_000)
     printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
     assert "blocked by the uplink limits of metered" in printed.err
-    # The agent writes it down after the caller has got the error.
+    # The agent records it after the caller has received the error.
     state_dir = site.federation.directory / "agent-metered"
 
     @eventually

@@ -119,7 +119,7 @@ UPDATER = '#!/bin/sh\n"$SOUVERIX_UPDATERS/files" "$@" || exit\necho value.end=20
 
 
 def declared_in(descriptor: Any) -> Iterator[str]:
-    """Yields the fields of a message and of all within it, such as "Node.id"."""
+    """Yields the fields of a message and its nested messages, such as "Node.id"."""
     for member in descriptor.fields:
         if not descriptor.GetOptions().map_entry:
             yield f"{descriptor.name}.{member.name}"
@@ -128,7 +128,7 @@ def declared_in(descriptor: Any) -> Iterator[str]:
 
 
 def filled_in(message: Any) -> Iterator[str]:
-    """Yields those of them that are set."""
+    """Like `declared_in`, but yields only the fields that are set."""
     for descriptor, value in message.ListFields():
         yield f"{message.DESCRIPTOR.name}.{descriptor.name}"
         is_map = descriptor.message_type and descriptor.message_type.GetOptions().map_entry

@@ -28,7 +28,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [
     DomainPlan(ROOT, kind="global", level="global", log="sqlite"),
-    # Writes at the zone are the root's to make: they are passed on.
+    # The root is the zone's master-of-record, so the zone forwards its writes.
     DomainPlan(ZONE, ROOT, log="sqlite", master_of_record="global-control", can_modify_policies=False),
 ]
 WHOAMI = access_pb2.WhoAmIRequest()
@@ -37,7 +37,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 @dataclass
 class OidcFederation:
-    """The running federation, its provider of tokens, and clients that show no certificate."""
+    """The running federation, its OIDC provider, and clients without certificates."""
 
     federation: LocalFederation
     provider: Provider

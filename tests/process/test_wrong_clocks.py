@@ -29,7 +29,7 @@ class DatedFederation(LocalFederation):
     """A federation in which each controller's clock can be skewed independently."""
 
     def set_ahead(self, domain: str, ahead_s: int) -> None:
-        """Sets the clock of a domain's controller so far ahead."""
+        """Sets a domain controller's clock ahead by the given amount."""
         staged = self._ahead(domain).with_suffix(".new")
         staged.write_text(str(ahead_s))
         staged.replace(self._ahead(domain))
@@ -45,7 +45,7 @@ class DatedFederation(LocalFederation):
             python, module = command[0], command[3:]
             assert list(command[:3]) == [sys.executable, "-P", "-m"]
             command = [python, "-m", "tests.process.skewed_clock", str(self._ahead(domain)), *module]
-        # Two arguments: a dataclass with slots is another class than the one that `super` alone would find.
+        # Zero-argument `super` fails here, because `slots=True` replaces the dataclass with a new class.
         return super(DatedFederation, self)._start(name, command, environment)
 
 

@@ -54,10 +54,10 @@ class Rollout:
 
     def status(self) -> tuple[str, dict[str, int]]:
         """The state, and the numbers of nodes in all waves."""
-        shown = json.loads(self.do("status", "-o", "json"))["rollout"]
-        counts = sum(map(Counter, shown.get("waves", [])), Counter[str]())
+        rollout = json.loads(self.do("status", "-o", "json"))["rollout"]
+        counts = sum(map(Counter, rollout.get("waves", [])), Counter[str]())
         del counts["succeededDomains"]
-        return shown.get("state", "").removeprefix("ROLLOUT_STATE_"), dict(counts)
+        return rollout.get("state", "").removeprefix("ROLLOUT_STATE_"), dict(counts)
 
     def wait_for_state(self, state: str, **counts: int) -> None:
         """Waits for a state with exactly these numbers of nodes."""
@@ -71,11 +71,11 @@ class Rollout:
         """Waits for the advice, and the state of each node that is not updated. Returns the reasons of these nodes."""
 
         def check() -> dict[str, str]:
-            shown = json.loads(self.do("status", "-o", "json"))
-            found = shown.get("nodes", [])
-            states = {node["node"]: node["state"] for node in found}
-            assert (shown["advice"], states) == (f"ADVICE_{advice}", nodes), shown
-            return {node["node"]: node.get("reason", "") for node in found}
+            status = json.loads(self.do("status", "-o", "json"))
+            explanations = status.get("nodes", [])
+            states = {node["node"]: node["state"] for node in explanations}
+            assert (status["advice"], states) == (f"ADVICE_{advice}", nodes), status
+            return {node["node"]: node.get("reason", "") for node in explanations}
 
         return eventually(check)
 

@@ -74,9 +74,10 @@ class Commands:
     # Controllers, links and clocks.
 
     def fleet(self, *path: str, master: str = "", autonomy: str = "yes", contact: str = "yes") -> None:
-        """`fleet global > region-a > zone-a1`: declares the domains that do not exist yet, each with a controller of
-        its name, and connects them. With `contact=no`, they are not connected yet. `master=region-a` names another
-        master-of-record. `autonomy=no`: the new controllers may not write in its place.
+        """`fleet global > region-a > zone-a1`: declares the missing domains, and connects them.
+
+        Each domain gets a controller of the same name. With `contact=no`, they are not connected yet. `master=region-a`
+        names another master-of-record. With `autonomy=no`, the new controllers may not write under autonomy.
         """
         names = path[::2]
         if not self._controllers:
@@ -122,8 +123,9 @@ class Commands:
     # Requests of clients.
 
     def write(self, at: str, subject: str, request: str = "", **fields: str) -> None:
-        """`write region-a zone-a1/policies/radio version=2`: a client asks a controller for a write. If no domain is
-        named, it is the controller's own. `request` is the request id.
+        """`write region-a zone-a1/policies/radio version=2`: sends a client's write to a controller.
+
+        The domain defaults to the controller's own. `request` is the request ID.
         """
         domain, subject = self._named(at, subject)
 
@@ -137,7 +139,7 @@ class Commands:
         self._execute(at, domain, draft, ASPECTS[next(iter(fields))], request, content)
 
     def restore_value(self, at: str, subject: str, by: str) -> None:
-        """`restore-value zone-a1 policies/radio by=region-a`: writes a value again that lost a conflict."""
+        """`restore-value zone-a1 policies/radio by=region-a`: restores a value that lost a conflict."""
         state, named = self._controllers[at].state, self._named(at, subject)
         key = next(key for key in state.conflicts.open_keys if key[:2] == named)
         lost = next(write for write in state.siblings(key) if write.origin.controller == by)
@@ -192,10 +194,10 @@ class Commands:
                 controller.tell(f"knows request {request}, and writes nothing")
                 return True
             link_up = self._is_linked(at, master)
-            place = table.decide_write(me.controller, me.domain, domain, link_up=link_up).route
-            if place is WriteRoute.FORWARD:
+            route = table.decide_write(me.controller, me.domain, domain, link_up=link_up).route
+            if route is WriteRoute.FORWARD:
                 return False
-            is_unconfirmed = place is WriteRoute.LOCAL_UNCONFIRMED
+            is_unconfirmed = route is WriteRoute.LOCAL_UNCONFIRMED
             context = WriteContext(proposal, USER, is_unconfirmed, request, content)
             check_autonomy(context, [PERMISSIONS.get(aspect, AutonomyPermission.OPERATE)], domain)
             draft(context)
@@ -236,13 +238,13 @@ class Commands:
     # Commands that inspect a controller.
 
     def show(self, at: str, subject: str) -> None:
-        """`show zone-a1 policies/radio`: shows what a controller knows, and at which levels above it is durable."""
+        """`show zone-a1 policies/radio`: shows what a controller knows, and at which ancestors it is durable."""
         controller = self._controllers[at]
         for key, siblings in controller.state.table.items():
             if key[:2] == self._named(at, subject):
                 stream = get_own_stream(key.domain, siblings[0].origin, key.aspect)
                 above = controller.durable_above.items()
-                levels = [at, *(a for a, held in above if held.get(stream, 0) >= siblings[0].sequence)]
+                levels = [at, *(a for a, positions in above if positions.get(stream, 0) >= siblings[0].sequence)]
                 description = words.values(controller.state, key, siblings)
                 controller.tell(f"{description}; durable at {', '.join(levels)}")
 
@@ -265,7 +267,7 @@ class Commands:
         *domain, kind, name = subject.split("/")
         return domain[0] if domain else self._controllers[at].identity.domain, f"{kind}/{name}"
 
-    # Keys, and batches without effect.
+    # Keys and unapplied batches.
 
     def change_key(self, at: str) -> None:
         """`change-key zone-a1`: a controller receives the grant for its next key, and retires the old one."""
@@ -276,11 +278,11 @@ class Commands:
         self._controllers[at].signer = Ed25519Signer.generate()
 
     def grant_key(self, at: str, name: str) -> None:
-        """`grant-key region-a zone-a1`: a controller grants a controller below it the key that it has now."""
+        """`grant-key region-a zone-a1`: a controller grants a descendant's current key."""
         self._controllers[at].grant_key(name, self._controllers[name].signer.public_key)
 
     def revoke(self, at: str, name: str, seconds: str) -> None:
-        """`revoke region-a zone-a1 10s`: a controller voids what one below it wrote in the last ten seconds."""
+        """`revoke region-a zone-a1 10s`: a controller voids what a descendant wrote in the last ten seconds."""
         above, ends = self._controllers[at], {}
         since_ms = above.now_ms - int(seconds.removesuffix("s")) * 1_000
         for stream in streams_in_subtree(above.state, name, name):
@@ -342,9 +344,7 @@ class Commands:
         return sum(commit.time_ms <= before_ms for commit in controller.commits)
 
     def bundle(self, at: str, to: str, volume: str = "1/1") -> None:
-        """`bundle zone-a1 region-a volume=2/3`: writes what a neighbour lacks into three files, and imports the
-        second one.
-        """
+        """`bundle zone-a1 region-a volume=2/3`: exports missing events to three volumes, and imports the second."""
         exporter, importer = self._controllers[at], self._controllers[to]
         scope, back = self._scope(at, to), self._scope(to, at)
         selection = BundleSelection(exporter.state, scope.is_sent, self._held.get((at, to), {}))

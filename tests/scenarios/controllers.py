@@ -1,4 +1,4 @@
-"""Controllers in memory, and the links between them. They print what they write and receive, and its effects."""
+"""In-memory controllers and links, which print the events that they write and receive, and their effects."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Controller(MemoryController):
         super().__init__(name, name, root_signer)
         self.label = name
         self.output = output
-        #: Domain above -> the last events that are known to be durable there.
+        #: The last events known to be durable at each ancestor domain.
         self.durable_above: dict[str, dict[StreamId, int]] = {}
         self._records: dict[object, tuple[str, object]] = {}
         self._pending_audit = PendingAudit(self.state)
@@ -124,7 +124,7 @@ class Controller(MemoryController):
         super().start_incarnation(incarnation)
 
     def reconcile(self, latest_ms: int) -> None:
-        """Writes what a leader writes without a request. `latest_ms` is the latest time of any clock."""
+        """Performs a leader's background writes. `latest_ms` is the latest time of any clock."""
         if self.submit(lambda proposal: proposal.signing_blocked):
             return
         for write in (
@@ -168,23 +168,23 @@ class End(SessionEnd):
         super().ingest(effect)
 
     def needs_new_session(self) -> bool:
-        """Follows the result of comparing positions. Returns whether another session is needed."""
-        found, peer = self.comparison, self.session.peer
-        if found is not None and found.lost_incarnation:
+        """Acts on the result of comparing positions. Returns whether another session is needed."""
+        comparison, peer = self.comparison, self.session.peer
+        if comparison is not None and comparison.lost_incarnation:
             self.owner.tell(f"finds that {peer} has more of its events than its own log")
-            self.owner.continue_after_incarnation(found.lost_incarnation)
-        elif found is not None and found.local_truncations:
+            self.owner.continue_after_incarnation(comparison.lost_incarnation)
+        elif comparison is not None and comparison.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
-            self.owner.submit(lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset))
-        elif found is not None:
+            self.owner.submit(lambda p: truncate(p, comparison.local_truncations, peer, comparison.adopted_offset))
+        elif comparison is not None:
             self.owner.tell(f"has {peer} drop its version of a stream")
             truncate_frame = sync_pb2.Truncate()
-            for stream, last in found.peer_truncations.items():
+            for stream, last in comparison.peer_truncations.items():
                 truncate_frame.streams.add(stream=stream_to_message(stream), sequence=last)
             ends = continue_fork_search(plan_parent_truncations(self._peer.state, truncate_frame), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
         is_over = self.closed is not None or self._began_with is not self.owner.state
-        return is_over or found is not None
+        return is_over or comparison is not None
 
 
 Link = tuple[Controller, Controller]
@@ -199,7 +199,7 @@ def connect(links: Sequence[Link]) -> None:
 
 
 def _hold_sessions(links: Sequence[Link]) -> bool:
-    """Holds one session on each link. Returns False if one of them ended early."""
+    """Runs one session on each link. Returns False if one of them ended early."""
     sessions = [(End(child, parent, PeerRole.PARENT), End(parent, child, PeerRole.CHILD)) for child, parent in links]
     ends = [end for session in sessions for end in session]
     while any(end.outgoing for end in ends):
@@ -221,13 +221,13 @@ def _hold_sessions(links: Sequence[Link]) -> bool:
 
 def _pass_on_acknowledgements(below: End, above: End) -> None:
     """Sends a child its parent's acknowledgements, including those from further upstream."""
-    held, state = below.owner.durable_above, below.owner.state
+    durable_positions, state = below.owner.durable_above, below.owner.state
     for acknowledged in below.acknowledged:
-        known = held.setdefault(acknowledged.domain, {})
+        known = durable_positions.setdefault(acknowledged.domain, {})
         for stream, last in acknowledged.positions.items():
             known[stream] = max(last, known.get(stream, 0))
     below.acknowledged.clear()
     for domain, positions in above.owner.durable_above.items():
-        known = held.get(domain, {})
+        known = durable_positions.get(domain, {})
         news = {s: n for s, n in positions.items() if min(n, state.received(s)) > known.get(s, 0)}
         above.execute_effects(above.session.forward_upstream_ack(domain, news, above.now_ms))

@@ -15,8 +15,9 @@ SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 def run_scenario(text: str) -> str:
-    """Returns a scenario with its current output. A paragraph that begins with a small letter contains commands;
-    their output follows after a line of dashes.
+    """Returns a scenario with its current output.
+
+    A paragraph that starts with a lowercase letter contains commands. Their output follows a line of dashes.
     """
     commands = Commands()
     paragraphs = text.strip().split("\n\n")

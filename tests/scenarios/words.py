@@ -1,4 +1,4 @@
-"""Describes in words what a controller knows."""
+"""Formats a controller's state for scenario output."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def values(state: FederationState, key: Key, siblings: Siblings) -> str:
 
 
 def records(state: FederationState) -> Iterator[tuple[object, tuple[str, object]]]:
-    """Returns all records of a state, in effect or not: what identifies them, their text and their events."""
+    """Returns the identity, description and events of every record in a state, whether effective or not."""
     for key, siblings in state.table.items():
         yield key, (values(state, key, siblings), siblings)
     for batch in find_unapplied_batches(state):

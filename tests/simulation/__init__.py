@@ -1,3 +1,4 @@
-"""Deterministic simulation of fleets of controllers: the real core, with random (seeded) networks, clocks and
-crashes. `campaign` runs many fleets for some seconds each, and `year` one zone for a year.
+"""Deterministic simulation of controller fleets: the real core, with seeded random networks, clocks and crashes.
+
+`campaign` runs many fleets for a few seconds each, and `year` runs one zone for a year.
 """

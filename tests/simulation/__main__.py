@@ -29,7 +29,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.seed is not None:
         play = simulate_year if arguments.year else SCENARIOS[arguments.scenario]
-        return _one(play, arguments.seed, arguments.plant, verbose=arguments.verbose)
+        return _run_seed(play, arguments.seed, arguments.plant, verbose=arguments.verbose)
     if arguments.seeds < 1 or arguments.plant or arguments.verbose or arguments.year:
         parser.error("--seeds is at least 1; --verbose, --year and --plant go with --seed")
     summary = run_campaign(arguments.start, arguments.seeds, scenario=arguments.scenario)
@@ -42,7 +42,7 @@ def main() -> int:
     return 1 if summary.failures or summary.missing_pairs else 0
 
 
-def _one(play: Callable[..., Statistics], seed: int, plant: str | None, *, verbose: bool) -> int:
+def _run_seed(play: Callable[..., Statistics], seed: int, plant: str | None, *, verbose: bool) -> int:
     with plant_bug(plant) if plant else contextlib.nullcontext():
         try:
             figures = play(seed, verbose=verbose)

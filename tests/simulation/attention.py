@@ -70,7 +70,7 @@ def follow_attention_items(fleet: Fleet, settle: Callable[[], None]) -> None:
 def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     """Yields the requested actions, upstream first."""
     command: Decide
-    # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
+    # Any other controller in recovery mode leaves it by catching up with its parent, as its attention item says.
     if any(
         recovery.PREVIEW_COMMAND in _list_next_steps(check, fleet.root, fleet.root.domain)
         for check in (check_recovery_mode, check_log_rollback)

@@ -1,8 +1,7 @@
-"""Restores of backups: a controller's log and its other files are replaced by an earlier copy, as after a restore of
-a disk or a virtual machine.
+"""Backup and restore: replaces a controller's log and other files with an earlier copy, like a disk or VM restore.
 
-Invariant I17: a repair ends. Between two restores, a log replaces its version of a stream at most once because of
-each child, which may have the only copy of some events, and once because of each controller above.
+Invariant I17: repairs terminate. Between two restores, a log replaces its version of a stream at most once per child,
+which may have the only copy of some events, and once per ancestor.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ MAX_RESTORES = 2
 #: Share of restores that affect parent and child at the same time.
 A_SITE = 0.4
 
-#: Share of restores with different writes for the controllers below and above.
+#: Share of restores with different writes for descendants and ancestors.
 DIVIDED = 0.4
 
 
 class Backup(NamedTuple):
-    """What is restored: the log, the lowest incarnation under which the controller may write, and its bundle ledger."""
+    """A controller's log, the lowest incarnation under which it may write, and its bundle ledger."""
 
     log: LogCopy
     incarnation: str
@@ -68,7 +67,7 @@ class Backups:
         self._last_planned: Controller | None = None
 
     def plan(self, first_ms: int, last_ms: int, *, is_announced: bool) -> None:
-        """Plans backups and restores of controllers, sometimes with their ancestors. See `restore`."""
+        """Schedules backups and restores of controllers, sometimes with their ancestors. See `restore`."""
         world, controllers = self._world, self._fleet.controllers
         for _ in range(world.between(1, MAX_RESTORES)):
             if self._last_planned is None or world.happens(0.3):
@@ -79,23 +78,26 @@ class Backups:
             taken_ms = world.between(first_ms, last_ms - 200)
             restore_ms = world.between(taken_ms + 100, last_ms)
             for controller in site:
-                world.after(taken_ms, self._take, controller, restore_ms - taken_ms, is_announced)
+                world.after(
+                    taken_ms, self._back_up_and_schedule_restore, controller, restore_ms - taken_ms, is_announced
+                )
             if site[0].parent is not None and world.happens(DIVIDED):
-                self._divide(site[0], taken_ms, restore_ms)
+                self._write_diverging_histories(site[0], taken_ms, restore_ms)
 
-    def _divide(self, controller: Controller, taken_ms: int, restore_ms: int) -> None:
-        """Makes a controller write before and after its restore. Only the controllers below receive the first write,
-        and only its parent receives the second one until the faults end.
+    def _write_diverging_histories(self, controller: Controller, taken_ms: int, restore_ms: int) -> None:
+        """Makes a controller write before and after its restore.
+
+        Until the faults end, only its descendants receive the first write, and only its parent receives the second.
         """
         world, above = self._world, [controller.number]
         below = [c.number for c in self._fleet.controllers if c.parent == controller.number]
         for child in (*above, *below):
             self._fleet.network.links[child].delay_ms = 1 if child in below else SLOW_MS[1]
         for at_ms, cut, healed in ((taken_ms, above, below), (restore_ms, below, above)):
-            world.after(at_ms, self._cut, cut, healed)
+            world.after(at_ms, self._partition, cut, healed)
             world.after(at_ms + 50, self._write, controller)
 
-    def _cut(self, children: list[int], healed: list[int]) -> None:
+    def _partition(self, children: list[int], healed: list[int]) -> None:
         network = self._fleet.network
         for child in healed:
             network.clear(child)
@@ -119,7 +121,7 @@ class Backups:
         else:
             self._world.after(50, self._write, controller)
 
-    def _take(self, controller: Controller, restored_after_ms: int, is_announced: bool) -> None:
+    def _back_up_and_schedule_restore(self, controller: Controller, restored_after_ms: int, is_announced: bool) -> None:
         self._world.after(restored_after_ms, self.restore, controller, self.take(controller), is_announced)
 
     def take(self, controller: Controller) -> Backup:
@@ -151,8 +153,8 @@ class Backups:
                 replica.crash()
         requests = controller.log.list_requests()
         for batch in (batch for commit in controller.log.commits for batch in commit.batches):
-            place = controller.name, stream_from_message(batch.stream)
-            self.held_before[place] = max(self.held_before[place], batch.signature.sequence)
+            stream_key = controller.name, stream_from_message(batch.stream)
+            self.held_before[stream_key] = max(self.held_before[stream_key], batch.signature.sequence)
         controller.log.restore(backup.log)
         history.destroyed |= {(request_id, controller.name) for request_id in requests - controller.log.list_requests()}
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)

@@ -173,8 +173,8 @@ def export_bundle(exporter: Replica, receiver: Controller, positions: Mapping[St
 
 def export_missing(exporter: Replica, importer: Replica) -> Bundle:
     """Exports what `importer` lacks, as if a session had just acknowledged the rest. Sometimes exports everything."""
-    held = stream_positions(importer.state, lambda _: True)
-    positions = {} if exporter.world.happens(FULL) else clamp_peer_positions(held, exporter.state)
+    importer_positions = stream_positions(importer.state, lambda _: True)
+    positions = {} if exporter.world.happens(FULL) else clamp_peer_positions(importer_positions, exporter.state)
     return export_bundle(exporter, importer.controller, positions)
 
 

@@ -22,7 +22,7 @@ from tests.simulation.theft.play import EXCLUDED_KINDS, simulate_theft
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
 
-#: Number of seeds that a worker gets at once. It is small, so that there is progress to show.
+#: The number of seeds per worker task. It is small, so that progress can be reported.
 SEEDS_AT_ONCE = 250
 
 #: Number of seeds after which a long run prints its progress.
@@ -127,8 +127,8 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
     began = time.monotonic()
     total = Summary(scenario)
     workers = min(MAX_WORKERS, os.cpu_count() or 1)
-    parts = list(_parts(start, seeds, workers))
-    # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.
+    parts = list(_split_seeds(start, seeds, workers))
+    # Workers are not forked, because a fork of a process that has used gRPC can deadlock on a missing thread.
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn")) as pool:
         for part in pool.map(partial(run_range, scenario=scenario), *zip(*parts, strict=True)):
             total.add(part)
@@ -140,7 +140,7 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
     return total
 
 
-def _parts(start: int, seeds: int, workers: int) -> Iterator[tuple[int, int]]:
+def _split_seeds(start: int, seeds: int, workers: int) -> Iterator[tuple[int, int]]:
     size = max(1, min(SEEDS_AT_ONCE, -(-seeds // workers)))
     for first in range(start, start + seeds, size):
         yield first, min(size, start + seeds - first)

@@ -1,5 +1,6 @@
-"""The clients of a fleet. They write at any controller; the write is made there, under autonomy, or by the
-master-of-record. The steps are those of the controller's write path.
+"""Simulated clients, which send writes to arbitrary controllers.
+
+As in the controller's write path, a write is executed either by the master-of-record or locally under autonomy.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from tests.simulation.history import Place, Tenure, WriteId, get_execution, iden
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.world import InvariantViolated
 
-#: Time after which a client repeats an unanswered request, with the same request id.
+#: The delay before a client retries an unanswered request with the same request ID.
 RETRY_MS = 700
 
 #: Number of attempts, after which the outcome stays unknown.
@@ -77,26 +78,26 @@ class Clients:
         self._domains = [controller.domain for controller in fleet.contested]
 
     def ask(self) -> None:
-        """A client sends a write to some controller."""
+        """Sends a client's write to a random controller."""
         world = self._world
         domain = world.rng.choice(self._domains)
         aspect, subject, permission = world.rng.choice(TARGETS)
         self._count += 1
         request = Request(f"r{self._count}", domain, subject, ASPECTS[aspect], permission, self._body(ASPECTS[aspect]))
-        self._ask(request, self._near(domain))
+        self._send(request, self._pick_controller(domain))
 
     def change_strategy(self) -> None:
-        """An operator sets the conflict strategy of a domain, at some controller."""
+        """Sets a domain's conflict strategy at a random controller."""
         rng = self._world.rng
         controller = rng.choice(self._fleet.contested)
         domain = controller.domain
         spec = domain_pb2.DomainSpec(parent=controller.parent_domain, conflict_strategy=rng.choice(STRATEGIES))
         self._count += 1
         request = Request(f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, AutonomyPermission.OPERATE, spec)
-        self._ask(request, self._near(domain))
+        self._send(request, self._pick_controller(domain))
 
     def report(self, controller: Controller | None = None, node: str = "nodes/n0") -> None:
-        """A node reports to its domain's controller, by default to any. This needs no authority."""
+        """Writes a node report at a controller, by default a random one. Reports need no authority."""
         controller = controller or self._world.rng.choice(self._fleet.controllers)
         replica = self._replica(controller)
         self._count += 1
@@ -109,16 +110,16 @@ class Clients:
             replica.submit(write, lambda value, error: None)
 
     def transfer(self) -> None:
-        """An operator transfers the authority over a domain, planned or forced, at the parent's master."""
+        """Starts a planned or forced authority transfer at the parent domain's master-of-record."""
         world = self._world
         child = world.rng.choice(self._fleet.controllers[1:])
         if world.happens(0.7):
             contested = world.rng.choice(self._fleet.contested)
-            child = world.rng.choice([contested, *self._above(contested)[:-1]])
-        candidates = [child, *self._above(child)]
+            child = world.rng.choice([contested, *self._ancestors(contested)[:-1]])
+        candidates = [child, *self._ancestors(child)]
         target = world.rng.choice(candidates).name
         force = world.happens(0.5)
-        actor = world.rng.choice(self._above(child))
+        actor = world.rng.choice(self._ancestors(child))
         replica = self._replica(actor)
         self._count += 1
         request_id = f"t{self._count}"
@@ -150,9 +151,9 @@ class Clients:
         if replica is not None:
             replica.submit(write, done)
 
-    # The path of a request.
+    # The request path.
 
-    def _ask(self, request: Request, controller: Controller) -> None:
+    def _send(self, request: Request, controller: Controller) -> None:
         if request.answered or request.tries >= MAX_TRIES or self._fleet.healed:
             return
         request.tries += 1
@@ -160,15 +161,15 @@ class Clients:
 
         def reply(place: Place | None) -> None:
             if not world.happens(REPLY_LOST):
-                world.after(world.between(0, 5), self._answered, request, place)
+                world.after(world.between(0, 5), self._on_response, request, place)
 
-        again = controller if world.happens(0.7) else self._near(request.domain)
-        world.after(RETRY_MS, self._ask, request, again)
+        again = controller if world.happens(0.7) else self._pick_controller(request.domain)
+        world.after(RETRY_MS, self._send, request, again)
         replica = self._replica(controller)
         if replica is not None:
             replica.when_awake(self._execute, replica, request, (), reply)
 
-    def _answered(self, request: Request, place: Place | None) -> None:
+    def _on_response(self, request: Request, place: Place | None) -> None:
         if not request.answered:
             request.answered = True
             if place is not None:
@@ -179,8 +180,9 @@ class Clients:
     def _execute(
         self, replica: Replica, request: Request, way: tuple[str, ...], reply: Reply, beyond_reach: tuple[str, ...] = ()
     ) -> None:
-        """`way`: the processes that forwarded the request. `beyond_reach`: masters-of-record that could not be
-        reached.
+        """Executes a request that the processes in `way` forwarded.
+
+        `beyond_reach` has the unreachable masters-of-record.
         """
 
         def answer(decision: Decision | None, error: Exception | None) -> None:
@@ -281,7 +283,7 @@ class Clients:
         )
         stream = proposal.drafts_since(mark)[-1][0]
         self._audit(proposal, request.domain, request.request_id)
-        place = (stream, write.sequence)
+        position = (stream, write.sequence)
         history = self._fleet.history
         history.deleted[get_execution(write)] = values
         assert record is not None
@@ -291,11 +293,12 @@ class Clients:
         history.figures.strategy_changes += request.aspect == "domain_spec"
         history.ways[get_execution(write)] = (*way, replica.process)
         history.figures.unconfirmed += unconfirmed
-        return Decision(place=place)
+        return Decision(place=position)
 
     def _values(self, proposal: Proposal, request: Request) -> list[WriteId]:
-        """Returns which values of the subject the controller has seen. Raises `NotFound` for a change of a deleted
-        subject.
+        """Returns the subject's values that the controller has seen.
+
+        Raises `NotFound` on updating a deleted subject.
         """
         existence = proposal.winner(Key(request.domain, request.subject, EXISTENCE))
         if request.aspect != "existence" and existence is not None and not existence.body().exists:
@@ -328,19 +331,19 @@ class Clients:
         believers = [r for r in controller.replicas if r.alive and r.is_leader]
         return self._world.rng.choice(believers) if believers else None
 
-    def _above(self, controller: Controller) -> list[Controller]:
-        found = []
+    def _ancestors(self, controller: Controller) -> list[Controller]:
+        ancestors = []
         while controller.parent is not None:
             controller = self._fleet.controllers[controller.parent]
-            found.append(controller)
-        return found
+            ancestors.append(controller)
+        return ancestors
 
-    def _near(self, domain: str) -> Controller:
-        """Returns a controller for the clients of a domain: its own, one above, or sometimes any."""
+    def _pick_controller(self, domain: str) -> Controller:
+        """Picks a controller for a domain's clients: its own, an ancestor, or occasionally any other."""
         controller = self._fleet.controller_of_domain[domain]
         if self._world.happens(0.1):
             return self._world.rng.choice(self._fleet.controllers)
-        return self._world.rng.choice([controller, self._world.rng.choice(self._above(controller))])
+        return self._world.rng.choice([controller, self._world.rng.choice(self._ancestors(controller))])
 
     def _body(self, aspect: Aspect) -> Any:
         version = f"v{self._count}"

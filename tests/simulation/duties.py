@@ -1,5 +1,7 @@
-"""The background work of a leader, as the controller's reconcilers do it: declares its configured domains, releases
-and claims authority, records conflicts. `tests/scenarios` uses the `write_…` functions, too.
+"""A leader's background work, mirroring the controller's reconcilers.
+
+The leader declares its configured domains, releases and claims authority, and records conflicts. `tests/scenarios` also
+uses the `write_…` functions.
 """
 
 from __future__ import annotations
@@ -121,21 +123,19 @@ def _copy_late_writes(proposal: Proposal) -> None:
 
 
 def check_clocks(replica: Replica) -> None:
-    """Limits timestamps from the future, as far as they can be detected now."""
+    """Caps the future timestamps that are currently detectable."""
     if replica.is_leader and find_pending_timestamp_caps(replica.state, replica.controller.domain, _latest_ms(replica)):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
 
 
 def _latest_ms(replica: Replica) -> int | None:
-    """Returns the latest time of this controller's clock and the clocks of connected ones, or None if none is
-    connected.
-    """
+    """Returns the latest time among this controller and its connected peers, or None if no peer is connected."""
     peer_clocks_ms = [at for end in replica.endpoints if (at := end.peer_clock_ms()) is not None]
     return max(replica.controller.wall_ms(), *peer_clocks_ms) if peer_clocks_ms else None
 
 
 def _ignore(value: Any, error: Exception | None) -> None:
-    """Work that failed is tried again after the next change."""
+    """Ignores the outcome, because failed work is retried after the next change."""
 
 
 def _is_master_of_record(replica: Replica, domain: str) -> bool:
@@ -202,7 +202,7 @@ def write_caps(proposal: Proposal, latest_ms: int | None) -> None:
 
 
 def write_drops(proposal: Proposal) -> None:
-    """Records which dropped events have not come back."""
+    """Records which dropped events have not been recovered."""
     me = proposal.identity
     for key, record in iter_pending_drop_records(proposal.state, me.domain):
         proposal.write(*key, record, principal=f"controller:{me.controller}")

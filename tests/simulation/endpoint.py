@@ -29,8 +29,7 @@ from tests.support.fakes.memory_controller import continue_fork_search
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica
 
-#: Time passes faster for sessions by this factor, so that most partitions last longer than the silence that ends a
-#: session.
+#: Session time runs faster by this factor, so that most partitions outlast the session timeout.
 SESSION_SPEED = 10
 
 #: Probability that reading the log takes time, so that other things happen meanwhile.
@@ -53,7 +52,7 @@ class SessionLimiter:
         self._replica = replica
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
-        """A number: milliseconds after which to try again."""
+        """Returns the retry delay in milliseconds if the child is not admitted."""
         if self._replica.controller.fleet.healed or not self._replica.world.happens(BUSY):
             return None
         return RETRY_AFTER_MS
@@ -112,38 +111,38 @@ class Endpoint:
         return self.open and self.session.phase is SyncPhase.SYNCING
 
     def peer_clock_ms(self) -> int | None:
-        """Returns the earliest time that the peer's clock can show, as far as known."""
+        """Returns a lower bound on the peer's clock."""
         return self.session.heartbeats.peer_clock_ms(self._now(), own_ms=0)
 
     # Inputs.
 
     def start(self) -> None:
-        """The connection is open."""
+        """Starts the session once the connection is open."""
         self._perform(self.session.on_open(self._now(), self._clock()))
 
     def arrive(self, frames: Sequence[bytes]) -> None:
-        """Frames arrived. A paused replica processes them when it continues."""
-        self.replica.when_awake(self._take, frames)
+        """Handles incoming frames. A paused replica processes them when it resumes."""
+        self.replica.when_awake(self._handle_frames, frames)
 
     def lost(self) -> None:
-        """The connection is closed."""
+        """Handles the loss of the connection."""
         self.replica.when_awake(self._end)
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Runs the session's timers."""
         if self.open:
             now_ms, clock = self._now(), self._clock()
             self._perform(self.session.tick(now_ms, clock))
             self._perform(self.session.announce_in_sync(now_ms, clock))
 
     def advanced(self, *, tree_changed: bool) -> None:
-        """The log has new events."""
+        """Notifies the session of new events in the log."""
         if self.open:
             self._perform(self.session.on_commit(self._now(), tree_changed=tree_changed))
             self._announce_in_sync()
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
-        """A level above the parent acknowledged events."""
+        """Notifies the session that a controller upstream of the parent has acknowledged events."""
         if self.open:
             self._perform(self.session.forward_upstream_ack(domain, positions, self._now()))
 
@@ -158,7 +157,7 @@ class Endpoint:
 
     # Effects.
 
-    def _take(self, frames: Sequence[bytes]) -> None:
+    def _handle_frames(self, frames: Sequence[bytes]) -> None:
         now_ms, clock = self._now(), self._clock()
         for data in frames:
             if not self.open:
@@ -177,7 +176,7 @@ class Endpoint:
                 if effect.frame.credit.waits:
                     self.replica.controller.fleet.history.figures.waits += 1
                     self.replica.controller.fleet.history.faults.add("throttling")
-                self._bound_credit(effect.frame)
+                self._limit_credit(effect.frame)
                 self.session.transport.put(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, ReadLog):
                 pending.extend(self._read(effect))
@@ -197,7 +196,7 @@ class Endpoint:
                 )
                 self._compare(None)
             elif isinstance(effect, Deliver):
-                self._passed(effect.frame)
+                self._handle_fork_frame(effect.frame)
             elif isinstance(effect, Live):
                 self.replica.controller.dial_attempts = 0
             elif isinstance(effect, Close):
@@ -213,7 +212,7 @@ class Endpoint:
             self._end()
 
     def _write(self, *, at_once: bool = False) -> None:
-        """Sends what the transport has. A slow link takes one packet at a time."""
+        """Flushes the transport. A slow link accepts one packet at a time."""
         is_paced = self._connection.link.is_slow and not at_once
         if not self.open or (is_paced and self._is_line_busy):
             return
@@ -228,8 +227,8 @@ class Endpoint:
         self._is_line_busy = False
         self._write()
 
-    def _bound_credit(self, frame: sync_pb2.Frame) -> None:
-        """Limits the credit: events are small here, so a sender would never have to wait with the normal credit."""
+    def _limit_credit(self, frame: sync_pb2.Frame) -> None:
+        """Reduces the flow control credit, because the simulation's small events would never exhaust the default."""
         credit = self.replica.controller.credit_bytes
         if credit and frame.HasField("hello"):
             frame.hello.credit_bytes = credit
@@ -252,7 +251,7 @@ class Endpoint:
 
     def _ingest(self, effect: Ingest) -> None:
         peer, scope = self.session.peer, self.session.scope
-        examined = [self._examine(batch) for batch in effect.batches]
+        examined = [self._verify_batch(batch) for batch in effect.batches]
 
         def receive(proposal: Proposal) -> list[ReceiveResult]:
             return [receive_on_link(proposal, scope, verification.batch, verification) for verification in examined]
@@ -290,8 +289,10 @@ class Endpoint:
         self.replica.submit(receive, answer)
 
     def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
-        """Returns whether a batch may be rejected: a revocation has closed its stream, a thief has written to it, or it
-        arrives on a detour, under a key that is not known here yet.
+        """Returns whether rejecting a batch is legitimate.
+
+        It is if a revocation has closed the stream, if a thief has written to it, or if the batch arrives indirectly,
+        signed with a key that is not known here yet.
         """
         if stream in self.replica.controller.fleet.history.theft.streams:
             return True
@@ -307,7 +308,7 @@ class Endpoint:
             return True  # A second retirement must cover the batch, or the fleet does not converge.
         return not state.keys.has_key(stream.origin.controller, batch.signature.key_id)
 
-    def _examine(self, batch: event_pb2.EventBatch) -> BatchVerification:
+    def _verify_batch(self, batch: event_pb2.EventBatch) -> BatchVerification:
         state = self.replica.state
         stream = stream_from_message(batch.stream)
         follows = self._chains.get(stream) or state.chain_hash(stream)
@@ -319,7 +320,7 @@ class Endpoint:
             self.close(str(error))
 
     def _compare(self, answer: Any) -> None:
-        """Continues the comparison until it asks the peer, or ends."""
+        """Continues the comparison until it must query the peer, or finishes."""
         if self._comparing is None or not self.open:
             return
         try:
@@ -363,16 +364,18 @@ class Endpoint:
     def _read_commit(self, offset: int) -> event_pb2.Commit:
         return self.replica.commits(offset, 1)[0]
 
-    def _passed(self, frame: sync_pb2.Frame) -> None:
+    def _handle_fork_frame(self, frame: sync_pb2.Frame) -> None:
         state = self.replica.state
         if frame.HasField("find_fork"):
-            found = continue_fork_search(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
-            self._perform([Send(sync_pb2.Frame(fork_found=found))])
+            fork_answer = continue_fork_search(fork_search.answer_find_fork(state, frame.find_fork), self._read_commit)
+            self._perform([Send(sync_pb2.Frame(fork_found=fork_answer))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_batch"):
-            shown = continue_fork_search(fork_search.answer_show_batch(state, frame.show_batch), self._read_commit)
-            self._perform([Send(sync_pb2.Frame(batch_shown=shown))])
+            batch_answer = continue_fork_search(
+                fork_search.answer_show_batch(state, frame.show_batch), self._read_commit
+            )
+            self._perform([Send(sync_pb2.Frame(batch_shown=batch_answer))])
         elif frame.HasField("batch_shown"):
             self._compare(frame.batch_shown)
         elif frame.HasField("truncate"):
@@ -419,4 +422,4 @@ class Endpoint:
 
 
 def _ignore(value: Any, error: Exception | None) -> None:
-    """A stream that was not truncated is found again by the next session."""
+    """Ignores the outcome, because the next session detects a stream that was not truncated."""

@@ -1,4 +1,4 @@
-"""The faults of a fleet. All end before the invariants are checked."""
+"""Fault injection for a fleet. All faults are healed before the invariants are checked."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Replica
 
-#: Time after which a lease expires without its holder.
+#: The TTL of a leader's lease.
 LEASE_MS = 400
 
-#: Error of a wrong clock: ten days ahead.
+#: The skew of a faulty clock: ten days ahead.
 FAR_FUTURE_MS = 864_000_000
 
 
 class Faults:
-    """Causes and ends faults."""
+    """Injects and heals faults."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self._world = fleet.world
 
     def inject_random_fault(self) -> None:
-        """Causes one random fault."""
+        """Injects one random fault."""
         chosen = self._world.rng.random()
         if chosen < 0.15:
             self.cut()
@@ -35,16 +35,16 @@ class Faults:
             self.skew_clock()
 
     def fill_log(self) -> None:
-        """The log of a controller is full for a while."""
+        """Makes a controller's log temporarily full."""
         controller: Controller = self._world.rng.choice(
             [*self._fleet.contested, self._world.rng.choice(self._fleet.controllers)]
         )
         self._world.trace(f"the log of {controller.name} is full")
         self._fleet.history.figures.full_logs += 1
         controller.log.is_full = True
-        self._world.after(self._world.between(50, 1500), self._make_room, controller)
+        self._world.after(self._world.between(50, 1500), self._free_log_space, controller)
 
-    def _make_room(self, controller: Controller) -> None:
+    def _free_log_space(self, controller: Controller) -> None:
         controller.log.is_full = False
 
     def heal(self) -> None:
@@ -66,7 +66,7 @@ class Faults:
             controller.dial_soon()
 
     def _link(self) -> int:
-        """Returns a link, mostly one between writers of the same domain."""
+        """Picks a link, usually between two writers of the same domain."""
         if self._world.happens(0.7):
             controller: Controller = self._world.rng.choice(self._fleet.contested)
             path = self._fleet.network.path(controller.number, 0)
@@ -74,7 +74,7 @@ class Faults:
         return self._world.between(1, len(self._fleet.controllers) - 1)
 
     def cut(self) -> None:
-        """Breaks the connections of a link."""
+        """Drops a link's connections."""
         child = self._link()
         cut = self._fleet.network.cut(child, silently=self._world.happens(0.3))
         self._fleet.history.figures.cuts += cut
@@ -139,12 +139,12 @@ class Faults:
     def _jump_ahead(self, controller: Controller) -> None:
         """Sets the clock far ahead for a while. Sometimes a process starts or ends meanwhile."""
         controller.skew_ms += FAR_FUTURE_MS
-        self._world.after(self._world.between(100, 2000), self._set_right, controller)
+        self._world.after(self._world.between(100, 2000), self._correct_clock, controller)
         if self._world.happens(0.3):
             self._world.after(self._world.between(0, 1000), self.crash, controller)
 
     def _thaw(self, controller: Controller) -> None:
         controller.frozen_at_ms = None
 
-    def _set_right(self, controller: Controller) -> None:
+    def _correct_clock(self, controller: Controller) -> None:
         controller.skew_ms = self._world.between(-300, 300)

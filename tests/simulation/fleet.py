@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 #: Maximum depth below the root.
 MAX_DEPTH = 3
 
-#: Sizes of fleets. Small ones find most faults, and more of them run per second.
+#: Fleet sizes. Small fleets find most bugs, and run faster.
 SIZES = (3, 3, 3, 4, 4, 4, 5, 5, 5, 5, 5, 6, 6, 7, 9, 15)
 
 #: Maximum number of domains in which clients write. It is small, so that writers conflict.
@@ -115,7 +115,7 @@ class Controller:
         self.has_left = False
         #: The controller that its host ran before a move, if any.
         self.predecessor = ""
-        #: Whether its parent declares it unasked. A move declares a successor.
+        #: Whether the parent declares this controller at startup. A successor is declared by its move instead.
         self.joins_at_start = not name
         self.skew_ms = world.between(-300, 300)
         self.frozen_at_ms: int | None = None
@@ -124,7 +124,7 @@ class Controller:
         self.replicas = [Replica(self, n) for n in range(2 if probability(0.4) else 1)]
 
     def get_budget(self, child: str) -> ChildBudget:
-        """Returns what a child may still send. The processes of a controller remember what is used."""
+        """Returns a child's remaining budget. Usage is shared among the controller's processes."""
         if child not in self._budgets:
             self._budgets[child] = ChildBudget(self.fleet.child_limit, {}, 0)
         return self._budgets[child]
@@ -160,7 +160,7 @@ class Controller:
         return ""
 
     def origin(self, state: FederationState) -> Origin:
-        """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
+        """Returns the controller's write origin, skipping revoked and lost incarnations."""
         return Origin(self.name, state.get_own_incarnation(self.incarnation))
 
     def choose_incarnation(self, previous: str) -> str:
@@ -175,7 +175,7 @@ class Controller:
 
     @property
     def leader(self) -> Replica | None:
-        """The replica with the newest leadership, if it runs."""
+        """The most recently elected replica, if it is running."""
         for replica in self.replicas:
             if replica.is_leader and replica.token == self.log.token and replica.alive:
                 return replica
@@ -186,7 +186,7 @@ class Controller:
         return event_pb2.Commit.FromString(data)
 
     def elect(self) -> None:
-        """The lease has expired, or a replica has started: a running replica becomes leader if there is none."""
+        """Elects a running replica if there is no leader. Called when the lease expires or a replica starts."""
         leader = self.leader
         if leader is not None and not leader.paused:
             return
@@ -209,7 +209,7 @@ class Controller:
 
     @property
     def uplink(self) -> Endpoint | None:
-        """Returns the session of the present leader with the parent."""
+        """Returns the current leader's session with the parent."""
         leader = self.leader
         if leader is not None:
             for endpoint in leader.endpoints:
@@ -234,7 +234,7 @@ class Controller:
         return self.is_linked and all(end.session.is_in_sync for end in self.level_ends())
 
     def level_ends(self) -> list[Endpoint]:
-        """Returns the existing ends of the link to the parent."""
+        """Returns the open endpoints of the link to the parent."""
         above = self.fleet.controllers[self.parent].leader if self.parent is not None else None
         ends = [e for e in above.endpoints if e.child == self.number] if above is not None else []
         return [*ends, *([self.uplink] if self.uplink is not None else [])]
@@ -262,7 +262,7 @@ class Controller:
         self.fleet.network.cut(self.number, silently=False)
 
     def retry_if_readmitted(self) -> None:
-        """A retired controller keeps calling. Only a call after its retirement was lost or voided is simulated."""
+        """Redials if the retirement was lost or voided. A retired controller's other attempts are not simulated."""
         parent = self.fleet.controller_of_domain[self.parent_domain].leader
         if parent is not None and self.domain in parent.state.authority.records:
             self.is_dismissed = False
@@ -297,13 +297,13 @@ class Controller:
             end.start()
 
     def session_ended(self, endpoint: Endpoint) -> None:
-        """A session of one of the replicas has ended."""
+        """Handles the end of a replica's session."""
         if endpoint.role is PeerRole.PARENT and endpoint.replica is self.leader:
             self.dial_soon()
 
 
 class Fleet:
-    """Controllers in a tree: number 0 is the root. `parents`: the parent of each controller, by default at random."""
+    """A tree of controllers, rooted at index 0. `parents` has each controller's parent, and is random by default."""
 
     def __init__(self, world: World, parents: Sequence[int] = ()) -> None:
         self.world = world
@@ -396,7 +396,7 @@ class Fleet:
         return bool(children)
 
     def switch(self, source: Controller, state: FederationState, name: str, parent: Controller) -> Controller:
-        """The host of a moved controller runs its successor from now on: with the same key, and an empty log."""
+        """Replaces a moved controller with its successor, which has the same key and an empty log."""
         successor = Controller(self, len(self.controllers), parent.number, name)
         successor.signers, successor.predecessor = [source.signer_for(state)], source.name
         self.controllers.append(successor)
@@ -412,11 +412,11 @@ class Fleet:
         """Elects the first leaders, creates the federation at the root, and connects the others."""
         for controller in self.controllers:
             self.world.after(self.world.between(0, 100), controller.elect)
-        self.world.after(101, self._begin)
+        self.world.after(101, self._bootstrap)
         self.enable_faults()
 
     def enable_faults(self) -> None:
-        """Faults may happen from now on."""
+        """Enables fault injection."""
         self.healed = False
         self.world.after(TICK_MS, self._tick)
 
@@ -440,11 +440,11 @@ class Fleet:
         if self.moving is not None:
             self.moving.perform(replica)
 
-    def _begin(self) -> None:
+    def _bootstrap(self) -> None:
         root = self.root
         leader = root.leader
         if leader is None or not leader.alive:
-            self.world.after(50, self._begin)
+            self.world.after(50, self._bootstrap)
             return
         genesis = records_pb2.Genesis(
             domain=root.domain,
@@ -471,7 +471,7 @@ class Fleet:
 
         def done(value: None, error: Exception | None) -> None:
             if error is not None:
-                self.world.after(50, self._begin)
+                self.world.after(50, self._bootstrap)
 
         leader.submit(write, done)
 

@@ -1,6 +1,4 @@
-"""Requests on their way to the controller that executes them, hop by hop. They arrive, reach a link that is down, or
-are lost.
-"""
+"""Hop-by-hop request forwarding. A request arrives, fails at a link that is down, or is lost."""
 
 from __future__ import annotations
 
@@ -15,8 +13,10 @@ UNNOTICED = 0.3
 def forward_request(
     fleet: Fleet, at: Controller, to: Controller, arrive: Callable[[], None], no_way: Callable[[], None]
 ) -> None:
-    """Forwards a request. `no_way` is called at the first controller if a hop found its link down; then the request
-    went no further. If the request or this answer is lost, nothing is called.
+    """Forwards a request.
+
+    If a hop's link is down, the request stops there, and `no_way` is called at the first controller. If the request or
+    that error is lost, no callback runs.
     """
     path = fleet.network.path(at.number, to.number)
     if not path:

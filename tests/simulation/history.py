@@ -1,4 +1,4 @@
-"""Records what really happened in a fleet, for the checks of the invariants. No controller reads it."""
+"""Records a fleet's ground truth for the invariant checks. No controller reads it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ REPAIR = "repair"
 
 
 class WriteId(NamedTuple):
-    """Identifies a write, also after a repair has appended it again under another sequence number."""
+    """Identifies a write, even after a repair has reappended it under another sequence number."""
 
     key: Key
     #: The request ID. For a write without one: its principal, its timestamp, and the source of a move's copy.
@@ -58,9 +58,7 @@ def get_execution(write: Write) -> Execution:
 
 
 class Tenure(NamedTuple):
-    """The tenure under which a write was made: where it began, whether the writer had it, and whether the writer
-    knew last-write-wins as the domain's conflict strategy.
-    """
+    """A write's tenure: its start, whether the writer held it, and whether the strategy it knew was last-write-wins."""
 
     since: Term
     held: bool
@@ -69,7 +67,7 @@ class Tenure(NamedTuple):
 
 @dataclass(slots=True)
 class Statistics:
-    """The numbers of a simulation."""
+    """A simulation's counters."""
 
     events: int = 0
     conflicts: int = 0
@@ -106,14 +104,14 @@ class Statistics:
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter, repr=False)
 
     def add(self, other: Statistics) -> None:
-        """Adds the numbers of another simulation."""
+        """Adds another simulation's counters."""
         for name in Statistics.__slots__:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
 
 @dataclass(slots=True)
 class History:
-    """All durable writes, the answers to clients, and the tenure under which writes were made."""
+    """All durable writes, their tenures, and the responses to clients."""
 
     figures: Statistics = field(default_factory=Statistics)
     digests: SeenDigests = field(default_factory=SeenDigests)
@@ -141,7 +139,7 @@ class History:
     repairs: int = 0
     since_repair: set[WriteId] = field(default_factory=set)
     tenures: dict[Execution, Tenure] = field(default_factory=dict)
-    #: The processes that forwarded the request, and last the one that executed it.
+    #: The processes that forwarded each request, followed by the one that executed it.
     ways: dict[Execution, tuple[str, ...]] = field(default_factory=dict)
     #: By process and request id: forwarded attempts whose outcome is unknown to that process.
     doubtful: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -149,8 +147,7 @@ class History:
     masters: dict[tuple[str, Term], str] = field(default_factory=dict)
     #: Streams with forged batches.
     forged: set[StreamId] = field(default_factory=set)
-    #: Limits of effective timestamps, from the time at which the root received the events: last numbers of batches, and
-    #: limits.
+    #: Timestamp bounds from arrival times at the root: each stream's batch end sequences, and their bounds.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
     #: For each deletion: the values that its writer had seen.
     deleted: dict[Execution, list[WriteId]] = field(default_factory=dict)
@@ -162,17 +159,17 @@ class History:
         self.figures.pairs = Counter(combinations_with_replacement(sorted(self.faults), 2))
 
     def note_commit(self, state: FederationState, origin: Origin, built: BuiltCommit) -> None:
-        """A commit by `origin` became durable. `state` is the writer's state before it."""
+        """Records a durable commit by `origin`. `state` is the writer's state before the commit."""
         overlay: dict[Key, tuple[Write, ...]] = {}
         self.repairs += bool(built.commit.repair.truncations)
         for (stream, _), batch in built.prepared.items():
             for write in filter(None, batch.writes if stream.origin == origin else ()):
-                place = (stream, write.sequence)
-                if place in self.writes:
+                position = (stream, write.sequence)
+                if position in self.writes:
                     if origin.controller not in self.forgetful:
-                        raise InvariantViolated("I3", f"{place} was written twice")
-                    self.rewritten[place].append(self.writes[place])
-                self.writes[place] = write
+                        raise InvariantViolated("I3", f"{position} was written twice")
+                    self.rewritten[position].append(self.writes[position])
+                self.writes[position] = write
                 if write.aspect == "audit":
                     self.audited.add((write.body().request_id, origin.controller))
                     continue
@@ -226,13 +223,13 @@ class History:
 
     def add_superseded(self, writes: Iterable[WriteId]) -> set[WriteId]:
         """Returns the given writes, plus all writes that they supersede directly or indirectly."""
-        found = set(writes)
-        pending = list(found)
+        closure = set(writes)
+        pending = list(closure)
         while pending:
-            if new := self.replaced[pending.pop()] - found:
-                found |= new
+            if new := self.replaced[pending.pop()] - closure:
+                closure |= new
                 pending += new
-        return found
+        return closure
 
     def wrote(self, place: Place, raw: bytes) -> bool:
         """Returns whether the stream's controller ever wrote this event."""
@@ -240,7 +237,7 @@ class History:
         return any(write is not None and write.raw == raw for write in written)
 
     def note_received_at_root(self, stream: StreamId, batch: event_pb2.EventBatch, bound: int) -> None:
-        """The root received a batch. `bound` is the highest timestamp that correct clocks could have given it (I7)."""
+        """Records a batch's arrival at the root. `bound` is its highest possible timestamp with correct clocks (I7)."""
         lasts, bounds = self.received_at_root.setdefault(stream, ([], []))
         while lasts and lasts[-1] >= batch.first_sequence:  # The root's log was restored from a backup.
             lasts.pop()
@@ -249,7 +246,7 @@ class History:
         bounds.append(bound)
 
     def bound_at_root(self, stream: StreamId, sequence: int) -> int | None:
-        """Returns the limit for an event, or None if the root never received it."""
+        """Returns an event's timestamp bound, or None if the root never received the event."""
         lasts, bounds = self.received_at_root.get(stream, ([], []))
         at = bisect_left(lasts, sequence)
         return bounds[at] if at < len(lasts) else None

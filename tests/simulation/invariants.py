@@ -27,7 +27,7 @@ from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import MAX_REPLAYS
 from tests.simulation.world import InvariantViolated
 
-#: Maximum difference of correct clocks.
+#: The maximum skew between correct clocks.
 HONEST_SKEW_MS = 3_000
 
 #: What a controller knows of a domain: key -> (concurrent values, the winner, its effective timestamp).
@@ -44,7 +44,7 @@ def check(fleet: Fleet) -> None:
     stored = list(iter_writes(map(root.validity.truncations.filter_commit, fleet.root.log.commits)))
     void = _Void(fleet, stored)
     _check_void(fleet, states, void)
-    _check_level(fleet, states)
+    _check_in_sync(fleet, states)
     _check_authority(fleet, states)
     _check_convergence(fleet, states)
     _check_merge(fleet, states, stored)
@@ -59,7 +59,7 @@ def check(fleet: Fleet) -> None:
 
 
 class _Void:
-    """What revocations make void, computed independently of the core from the revocations in the root's log."""
+    """The voided events, computed from the revocations in the root's log independently of the core."""
 
     def __init__(self, fleet: Fleet, stored: Stored) -> None:
         self._revocations: defaultdict[str, list[Any]] = defaultdict(list)
@@ -77,8 +77,8 @@ class _Void:
                 self._revocations[write.body().controller].append(write.body())
 
     def last(self, stream: StreamId) -> int | None:
-        """Returns the last valid event of a stream, or None if the stream does not end."""
-        origin, found = stream.origin, []
+        """Returns the last valid event of a stream, or None if the stream is not revoked."""
+        origin, cutoffs = stream.origin, []
         for body in self._revocations[origin.controller]:
             if origin.incarnation <= body.incarnation:
                 named = [
@@ -86,8 +86,8 @@ class _Void:
                     for end in (*body.streams, *self._separate_ends[Origin(body.controller, body.incarnation)])
                     if (end.domain, end.incarnation, end.lane) == (stream.domain, origin.incarnation, int(stream.lane))
                 ]
-                found.append(min(named, default=0))
-        return min(found, default=None)
+                cutoffs.append(min(named, default=0))
+        return min(cutoffs, default=None)
 
     def covers(self, stream: StreamId, sequence: int) -> bool:
         """Returns whether an event is void."""
@@ -120,7 +120,7 @@ def _state(controller: Controller) -> FederationState:
 
 
 def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
-    """Returns the domains whose events a child and its parent exchange: its path, its own domain, and those below."""
+    """Returns the domains that a child syncs with its parent: its ancestors, its own, and its descendants."""
     shared = {c.domain for c in fleet.controllers if child in _path(fleet, c) and not c.is_abandoned}
     return shared | {c.domain for c in _path(fleet, child)}
 
@@ -161,8 +161,8 @@ def _fail(invariant: str, message: str) -> None:
     raise InvariantViolated(invariant, message)
 
 
-def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
-    """I15: all sessions are connected, everything has arrived, and nothing waits."""
+def _check_in_sync(fleet: Fleet, states: dict[str, FederationState]) -> None:
+    """I15: all sessions are connected, all events have arrived, and none is blocked."""
     for child in fleet.members[1:]:
         if child.courier is not None:
             if child.courier.error:
@@ -196,7 +196,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
             audit = stream.lane is Lane.AUDIT
             if stream.domain not in (beneath if audit else shared):
                 continue
-            here, there = _counting(below, stream), _counting(above, stream)
+            here, there = _valid_length(below, stream), _valid_length(above, stream)
             # An ancestor's audit events are never sent downstream.
             is_private = audit and fleet.by_name[stream.origin.controller].domain not in beneath
             if here != (0 if is_private else there):
@@ -204,8 +204,8 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 _fail("I11" if forged else "I15", f"{stream}: {child.name} holds {here}, its parent {there}")
 
 
-def _counting(state: FederationState, stream: StreamId) -> int:
-    """Returns how much of a stream is there, without void events."""
+def _valid_length(state: FederationState, stream: StreamId) -> int:
+    """Returns a stream's length, excluding void events."""
     limit = state.limit(stream)
     received = state.received(stream)
     return received if limit is None else min(received, limit.last)
@@ -238,9 +238,7 @@ def _view(state: FederationState) -> View:
 
 
 def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None:
-    """I1: controllers that share a domain have the same concurrent values and the same winners. They know the same
-    confirmations of writes made under autonomy.
-    """
+    """I1: a domain's controllers agree on concurrent values, winners and confirmations of autonomous writes."""
     for name, state in states.items():
         is_cut_off = fleet.is_retired(fleet.by_name[name].domain)
         if not is_cut_off and any(
@@ -284,8 +282,9 @@ def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
 
 
 def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Stored) -> None:
-    """I2: a value that no other writer had seen still exists. Values that lost or were resolved are in a conflict
-    record of the master-of-record.
+    """I2: a value that no other writer had seen still exists.
+
+    Losing and resolved values are in one of the master-of-record's conflict records.
     """
     root = states[fleet.root.name]
     pairs: defaultdict[Key, list[tuple[Dot, ...]]] = defaultdict(list)
@@ -357,8 +356,9 @@ def _check_durability(fleet: Fleet) -> None:
 
 
 def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
-    """I6: the value of an earlier master-of-record never wins against its successor's. Within one tenure, the
-    conflict strategies that the writers knew decide.
+    """I6: an earlier master-of-record's value never wins against its successor's.
+
+    Within one tenure, the winner depends on the conflict strategies that the writers knew.
     """
     root = states[fleet.root.name]
     tenures, forked = fleet.history.tenures, fleet.history.reissued_terms
@@ -386,7 +386,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 and lost.held
                 and won.since < lost.since
                 and won.since != stands
-                # A newer term of a domain above outranks all masters that were appointed under an older one.
+                # An ancestor domain's newer term outranks every master-of-record appointed under an older one.
                 and winner.term[:-1] <= sibling.term[:-1]
             ):
                 _fail(
@@ -401,10 +401,10 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
 def _check_strategy(
     root: FederationState, key: Key, stands: Term, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
 ) -> None:
-    """Checks the order of two values of one tenure, whatever the domain's strategy is by now.
+    """Checks the order of two values from one tenure, regardless of the domain's current strategy.
 
-    The master's value under master-wins comes first, and one made in its place under master-wins comes last. Among the
-    others, and among two of a kind, the later one wins. `stands` is the start of the current tenure.
+    Under master-wins, the master-of-record's value ranks first, and a value written under autonomy ranks last.
+    Otherwise, and between values of equal rank, the later one wins. `stands` is the start of the current tenure.
     """
     (winner, won), (loser, lost) = winning, losing
 
@@ -413,7 +413,7 @@ def _check_strategy(
         return kind, root.effective_hlc(key, write)
 
     if stands == lost.since and (lost.held or lost.last_write_wins):
-        # No transfer above counts against such a value. But the winner's writer may have known a record that lost.
+        # No upstream transfer counts against such a value. But the winner's writer may have known a record that lost.
         terms_are_level = winner.term <= root.authority.get_term(key.domain)
     else:
         # The terms that each writer knew apply, unless a rival record has replaced the one that they knew.
@@ -423,9 +423,7 @@ def _check_strategy(
 
 
 def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
-    """I7: no write has an effective time in the future, and no write of another controller is later than the root can
-    explain from its time of receipt.
-    """
+    """I7: no effective timestamp is in the future, or, for a remote write, too late for its arrival at the root."""
     root = states[fleet.root.name]
     # Only a session can show a writer that its clock was ahead, rather than that it is behind now. Other writes
     # are limited by the time of their receipt.
@@ -520,7 +518,7 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     due, due_again = (replica_state.conflicts.unrecorded.keys() - reordered for replica_state in (live, fresh))
     needed = set(due)
     if fleet.history.figures.removed:
-        # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.
+        # Controllers other than the master-of-record keep conflicts between superseded values, which can be pruned.
         needed = _find_actionable_conflicts(live)
     if not needed <= due_again <= due:
         _fail("I3", f"a replay of the log of {controller.name} finds other conflicts due")

@@ -93,7 +93,7 @@ class KeyFaults:
         world.rng.choice(masters).submit(grant, lambda *_: None)
 
     def forge(self) -> None:
-        """An intruder sends a forged batch from a controller to its parent."""
+        """Sends a forged batch from a controller to its parent, as an intruder would."""
         fleet, world = self._fleet, self._world
         child = world.rng.choice(fleet.controllers[1:])
         assert child.parent is not None
@@ -119,10 +119,10 @@ class KeyFaults:
         world = self._world
         stream, signer = world.rng.choice(
             [
-                (self._own(state, child), None),
-                (self._of_parent(state, child), signer_of("intruder")),
-                (self._of_parent(state, child), child.signer_for(state)),
-                (self._own(state, child), child.signers[0]),
+                (self._own_stream(state, child), None),
+                (self._ancestor_stream(state, child), signer_of("intruder")),
+                (self._ancestor_stream(state, child), child.signer_for(state)),
+                (self._own_stream(state, child), child.signers[0]),
             ]
         )
         if stream is None:
@@ -142,20 +142,20 @@ class KeyFaults:
             policy=policy_pb2.PolicySpec(version=f"forged {self._count}"),
         ).SerializeToString()
         chain_hash = extend_chain(state.chain_hash(stream), [event])
-        made = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
+        signature = sign_chain(signer or signer_of("nobody"), stream, at + 1, chain_hash)
         if signer is None:
-            made.key_id = child.signer_for(state).key_id
+            signature.key_id = child.signer_for(state).key_id
         return event_pb2.EventBatch(
-            stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=made
+            stream=stream_to_message(stream), first_sequence=at + 1, events=[event], signature=signature
         )
 
-    def _own(self, state: FederationState, child: Controller) -> StreamId | None:
+    def _own_stream(self, state: FederationState, child: Controller) -> StreamId | None:
         origin = Origin(child.name, max(state.keys.list_generations(child.name), default="1"))
         stream = StreamId(child.domain, origin, Lane.CONTROL)
         return stream if stream in state.streams else None
 
-    def _of_parent(self, state: FederationState, child: Controller) -> StreamId | None:
-        """Returns a stream that a controller above the parent wrote in the child's domain."""
+    def _ancestor_stream(self, state: FederationState, child: Controller) -> StreamId | None:
+        """Returns a stream that an ancestor of the parent wrote in the child's domain."""
         above = [
             stream
             for stream in state.streams

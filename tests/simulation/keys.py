@@ -10,7 +10,7 @@ from federation.events.chain import compute_key_id
 
 
 class KeyedHashSigner:
-    """The key of one controller. The public key is the key itself."""
+    """A controller's HMAC key, which also serves as its public key."""
 
     def __init__(self, name: str) -> None:
         self.public_key = hashlib.sha256(name.encode()).digest()

@@ -4,7 +4,8 @@ A restore reuses sequence numbers, so a write is identified by its request ID. A
 report, is identified by its principal and timestamp, and a report may count it instead of naming it. A write is
 superseded only if the writer of a current value had really seen it, whatever the causal contexts claim.
 
-Each member of the fleet answers for every write that its log has ever stored. I1 extends the result to its peers.
+Each member of the fleet is accountable for every write that its log has ever stored. I1 extends the result to its
+peers.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ SHARES = {
     "move": 0.35,
 }
 
-#: The time in which a fleet has the numbers of faults that `Mix.plan` lists.
+#: The period to which the fault counts in `Mix.plan` refer.
 FAULTY_MS = 4_000
 
 MAX_TRANSFERS = 5
@@ -62,7 +62,7 @@ class Mix:
                 fleet.open_air_gap(child)
         retention_ms = world.between(50, 1_000) if "pruning" in kinds else FAULTY_MS
         intrigue = KeyFaults(fleet)
-        #: A fault kind, one of its steps, and the least and the most number of such steps.
+        #: A fault kind, one of its steps, and the step's minimum and maximum count.
         self._steps: list[tuple[str, Callable[[], None], int, int]] = [
             ("partition", self.faults.partition, 1, 4),
             ("partition", self.faults.cut, 0, 2),

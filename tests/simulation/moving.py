@@ -1,12 +1,12 @@
-"""An operator moves a site below another parent, while all controllers on its path write there, and links are cut.
+"""An operator moves a site to another parent, during partitions and while all controllers on its path write to it.
 
-Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the source writes again. The coordinator has
-all that the source's controller has written. Each value in the source has a copy in the successor, also if it came
-late. The successor writes nothing before it has the copies, and its nodes live there. Each former parent confirms the
-end, and nothing that it writes after that is copied.
+Invariant I23: a move loses no data. It either completes or is cancelled, in which case the source resumes writing. The
+coordinator has all writes of the source's controller. Every value in the source is copied to the successor, even if it
+arrives late. The successor does not write until it has the copies, and becomes the nodes' home. Each former parent
+confirms the end of the move, and its later writes are not copied.
 
 After a restore or revocation, I16 accounts for the lost writes, and a value may be copied twice. If the move is
-cancelled or all its records are lost, the source has its nodes and a controller again.
+cancelled or all its records are lost, the source regains its nodes and a controller.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
 
 
 class SiteMove:
-    """One move of one fleet, and what the controllers do about it."""
+    """A site move, and the controllers' steps that carry it out."""
 
     def __init__(self, fleet: Fleet, source: Controller, parent: Controller) -> None:
         self._fleet = fleet
@@ -82,10 +82,10 @@ class SiteMove:
         fleet.contested += [controller for controller in (self._source, self._parent) if controller.number]
 
     def plan(self, duration_ms: int) -> None:
-        """Plans the order, and writes before, during and after it."""
+        """Schedules the move request, and writes before, during and after the move."""
         world = self._world
         ordered_ms = world.between(50, duration_ms // 2)
-        world.after(ordered_ms, self._order)
+        world.after(ordered_ms, self._request_move)
         if world.happens(CANCELLED):
             world.after(ordered_ms + world.between(10, 400), self._cancel)
         for _ in range(world.between(5, 15)):
@@ -93,7 +93,7 @@ class SiteMove:
 
     # Operators and nodes.
 
-    def _order(self) -> None:
+    def _request_move(self) -> None:
         def draft(proposal: Proposal) -> None:
             if not get_known_moves(proposal.state):
                 source, parent = self._source.domain, self._parent.domain
@@ -107,12 +107,12 @@ class SiteMove:
         def answer(value: None, error: Exception | None) -> None:
             self._is_ordered = error is None
             if error is not None:
-                self._world.after(100, self._order)
+                self._world.after(100, self._request_move)
 
         if self._fleet.healed:
             return
         if self._coordinator.leader is None:
-            self._world.after(100, self._order)
+            self._world.after(100, self._request_move)
         else:
             self._coordinator.leader.submit(draft, answer)
 
@@ -135,16 +135,16 @@ class SiteMove:
         writers = [self._source, *self._path(self._source)]
         writer = rng.choice([*writers, self._successor] if self._successor else writers)
         if writer.leader is not None and not writer.has_left:
-            writer.leader.submit(partial(self._draft, writer), self._note)
+            writer.leader.submit(partial(self._draft, writer), self._record_acknowledged)
 
     def _draft(self, writer: Controller, proposal: Proposal) -> list[tuple[Key, Write]]:
-        """Drafts a client's write or a report, like a controller that takes the domain for alive."""
+        """Drafts a client's write or a report, like a controller that considers the domain active."""
         domain = self._domain if writer is self._successor else self._source.domain
         is_alive = domain in proposal.state.authority.records
         return self._draft_in(domain, writer, proposal) if is_alive else []
 
     def intrude(self) -> None:
-        """Once the move is closed, the former parents are taken over, and write in the source."""
+        """Makes compromised former parents write to the source after the move is closed."""
 
         def note(written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
             self._intrusions += written or ()
@@ -183,7 +183,7 @@ class SiteMove:
         write = partial(proposal.write, principal=PRINCIPAL, unconfirmed=unconfirmed)
         return [(Key(domain, subject, a), write(domain, subject, a, body)) for a, body in records.items()]
 
-    def _note(self, written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
+    def _record_acknowledged(self, written: list[tuple[Key, Write]] | None, error: Exception | None) -> None:
         self._acknowledged += written or ()
 
     # Controllers, as in `controller.features.moves`.
@@ -201,20 +201,20 @@ class SiteMove:
             if is_asked and not read_reply(state, move, me.domain).order_id and not pause_reason(state, me.domain):
                 replica.submit(partial(self._reply, me, move), _ignore)
         if self._successor is None and find_due_switch(state, me.domain):
-            self._left_with = {stream: held.applied for stream, held in state.own_streams().items()}
+            self._left_with = {stream: stream_state.applied for stream, stream_state in state.own_streams().items()}
             self._successor = self._fleet.switch(me, state, get_controller_id_for_domain(self._domain), self._parent)
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
     def _lead(self, replica: Replica, move: DomainMove) -> None:
         state, world = replica.state, self._world
         if move.phase not in self._phases:
-            # Writes race with every step, also if the move outlasts the faults.
+            # Writes race with every step, even if the move outlasts the faults.
             self._phases.add(move.phase)
             for _ in range(world.between(1, 5)):
                 world.after(world.between(0, 150), self._write)
         subjects = list(state.iter_subjects(move.source, "nodes"))
         if moves.is_moving_nodes(state, move) and (left := find_nodes_to_move(state, state, move, subjects)):
-            # One node in a commit, so that crashes come between them.
+            # One commit per node, so that crashes can occur between nodes.
             replica.submit(
                 lambda proposal: move_nodes(
                     proposal, moves.reload_move(proposal.state, move), left[:1], get_assignment_after_reparenting
@@ -370,7 +370,7 @@ class SiteMove:
         return key._replace(domain=self._domain)
 
     def _path(self, controller: Controller) -> list[Controller]:
-        """Returns a controller and those above it, the nearest first."""
+        """Returns a controller and its ancestors, nearest first."""
         above = self._fleet.controllers[controller.parent] if controller.parent is not None else None
         return [controller, *(self._path(above) if above else ())]
 
@@ -381,7 +381,7 @@ def _lead_in_phase(move: DomainMove, proposal: Proposal) -> None:
 
 
 def _carry(subject: str, proposal: Proposal) -> None:
-    """The controller's queue holds a node once. Here it may wait several times, so each gets a commit of its own."""
+    """Uses a separate commit per node, because this queue, unlike the controller's, does not deduplicate nodes."""
     if copy_late_writes(proposal, subject):
         proposal.close()
 
@@ -397,7 +397,7 @@ def _state(controller: Controller) -> FederationState:
 
 
 def _ignore(value: Any, error: Exception | None) -> None:
-    """Work that failed is tried again after the next change."""
+    """Ignores the outcome, because failed work is retried after the next change."""
 
 
 def _fail(message: str) -> None:

@@ -1,8 +1,9 @@
-"""Controllers give the same ids to domains, controllers and nodes, without knowing of each other.
+"""Controllers independently assign the same IDs to domains, controllers and nodes.
 
-Invariant I21: an id has one owner. No controller has in effect what was written about another domain with the same id.
-A domain reaches each controller above it, unless a link between them has recorded the clash. Of the nodes with one id,
-all but one are recorded as having lost it, and each controller means its own. That every link stays up is part of I15.
+Invariant I21: an ID has one owner. No controller applies writes meant for another domain with the same ID. A domain
+replicates to every ancestor, unless a link between them has recorded the collision. Among nodes with the same ID, all
+but one are recorded as having lost it, and each controller resolves the ID to its own node. I15 checks that every link
+stays up.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ class NameCollisions:
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self._world = fleet.world
-        #: Also those whose commit failed.
+        #: Includes declarations whose commit failed.
         self._declared: list[Declared] = []
         #: Controllers that have tried to create the node.
         self._creators: set[str] = set()
 
     def list_steps(self) -> list[tuple[Callable[[], None], int]]:
-        """Returns what the operators do at random controllers, each with its highest number of occurrences."""
+        """Returns the operator actions at random controllers, each with its maximum number of occurrences."""
         steps = {self._declare: 8, self._create_node: 5, self._use: 8, self._move_node: 5, self._delete: 1}
         return [(partial(self._submit, step), most) for step, most in steps.items()]
 
@@ -68,7 +69,7 @@ class NameCollisions:
         world, state = self._world, proposal.state
         table, domain = state.authority, world.rng.choice(SHARED_IDS)
         parents = [d for d in table.records if table.is_master_of_record(controller.name, d)]
-        # After a restore, a controller may not know any more that it has used the id.
+        # After a restore, a controller may have forgotten that it used the ID.
         is_used = any(by is controller and path[-1] == domain for by, path in self._declared)
         if (
             not parents
@@ -124,7 +125,7 @@ class NameCollisions:
             self._world.trace(f"{controller.name} creates {NODE}")
 
     def _move_node(self, controller: Controller, proposal: Proposal) -> None:
-        """Moves the controller's own node into a domain that it has declared directly below its own."""
+        """Moves the controller's own node into a child domain that it has declared."""
         state, own = proposal.state, controller.domain
         placement = PLACEMENT.read(proposal, own, NODE)
         for domain in self._own_domains(controller, state):

@@ -1,8 +1,8 @@
-"""Links between children and parents: delays, order, and partitions in one or both directions.
+"""Links between children and parents: delays, ordering, and one-way or two-way partitions.
 
-A connection keeps the order of its frames, as HTTP/2 does. When it is cut, some frames in flight are lost in each
-direction. Each end notices the cut at a different time, and continues to send until then. So frames of the old
-connection can arrive together with those of the new one.
+A connection preserves frame order, as HTTP/2 does. When it is dropped, some in-flight frames are lost in each
+direction. Each end detects the loss at a different time, and keeps sending until then. Frames from the old connection
+can therefore interleave with those from the new one.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ SLOW_MS = (100, 250)
 #: Directions of frames.
 UP, DOWN = 0, 1
 
-#: Maximum time after a cut in which frames in flight still arrive.
+#: How long in-flight frames can still arrive after a connection drops.
 LATE_MS = 150
 
-#: Maximum time until an end notices a cut, if it notices it at all.
+#: The maximum time until an end detects a dropped connection, if it ever does.
 NOTICE_MS = 400
 
 
 class End(Protocol):
-    """Receives what arrives at one end of a connection."""
+    """The receiver at one end of a connection."""
 
     def arrive(self, frames: Sequence[bytes]) -> None:
-        """Frames arrived, in order."""
+        """Handles incoming frames, in order."""
 
     def lost(self) -> None:
-        """The connection is closed."""
+        """Handles the loss of the connection."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class Link:
 
     @property
     def is_slow(self) -> bool:
-        """Returns whether the link is far and thin."""
+        """Returns whether the link has high latency and low bandwidth."""
         return self.delay_ms >= SLOW_MS[0]
 
     @property
@@ -83,7 +83,7 @@ class Connection:
         self._schedule(direction, frames)
 
     def unblock(self, direction: int) -> None:
-        """Delivers what waited for the end of a partition."""
+        """Delivers the frames that a partition has delayed."""
         waiting = self._stuck[direction]
         if not self.is_cut:
             for frames in waiting:
@@ -116,7 +116,7 @@ class Connection:
 
 
 class Network:
-    """All links, by the number of the child."""
+    """All links, keyed by the child's index."""
 
     def __init__(self, world: World, links: dict[int, Link], parents: Sequence[int]) -> None:
         self.links = links
@@ -138,22 +138,20 @@ class Network:
                     connection.unblock(direction)
 
     def cut(self, child: int, *, silently: bool) -> int:
-        """Cuts the connections of a link. Returns their number."""
+        """Drops a link's connections, and returns their count."""
         connections = list(self.links[child].connections)
         for connection in connections:
             connection.cut(silently=silently)
         return len(connections)
 
     def path(self, source: int, target: int) -> list[int]:
-        """Returns the links between two controllers, by the number of the child."""
-        above_source, above_target = self._above(source), self._above(target)
+        """Returns the links between two controllers, each identified by its child's index."""
+        above_source, above_target = self._links_to_root(source), self._links_to_root(target)
         common = set(above_source) & set(above_target)
         return [c for c in above_source if c not in common] + [c for c in reversed(above_target) if c not in common]
 
     def call(self, source: int, target: int, is_live: Callable[[int], bool], arrive: Callable[[], None]) -> None:
-        """Sends a forwarded call or its reply over the sessions of the tree. It is lost if a link is down at the
-        start or at the end.
-        """
+        """Sends a forwarded call or reply along the tree. It is lost if a link is down on departure or arrival."""
         path = self.path(source, target)
 
         def land() -> None:
@@ -164,9 +162,9 @@ class Network:
             delay = sum(self.links[child].delay_ms for child in path)
             self._world.after(delay + self._world.between(0, 10), land)
 
-    def _above(self, controller: int) -> list[int]:
-        found = []
+    def _links_to_root(self, controller: int) -> list[int]:
+        links = []
         while controller > 0:
-            found.append(controller)
+            links.append(controller)
             controller = self._parents[controller]
-        return found
+        return links

@@ -1,5 +1,6 @@
-"""Deliberate bugs that prove the checks. Each changes one part of the product or the simulation, only in this
-process, and names the invariant whose check must find it.
+"""Deliberate bugs that prove that the checks can fail.
+
+Each bug patches one part of the product or the simulation in this process, and names the invariant that must detect it.
 """
 
 from __future__ import annotations
@@ -69,8 +70,9 @@ Make = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
-    """One bug: the place, its replacement, and the invariant. `beside` is a second bug that removes another
-    protection, which would hide this one.
+    """A bug's patch target, its replacement, and the invariant that it violates.
+
+    `beside` is a companion bug that disables another safeguard, which would otherwise mask this bug.
     """
 
     invariant: str
@@ -114,8 +116,8 @@ def _merge_dropping_losers(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _last_come_wins(original: Callable[..., Any]) -> Callable[..., Any]:
     def winner(state: FederationState, key: Any) -> Any:
-        held = state.siblings(key)
-        return held[-1] if held else None
+        siblings = state.siblings(key)
+        return siblings[-1] if siblings else None
 
     return winner
 
@@ -220,12 +222,12 @@ def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
     """Returns replaced versions of a stream from a child, if the child is faster than the parent."""
 
     def compare(*arguments: Any, peer_is_parent: bool, wall_ms: int) -> Any:
-        found = yield from original(*arguments, peer_is_parent=peer_is_parent, wall_ms=wall_ms)
+        comparison = yield from original(*arguments, peer_is_parent=peer_is_parent, wall_ms=wall_ms)
         if peer_is_parent:
-            found.adopted_offset = None
+            comparison.adopted_offset = None
         else:
-            found.peer_truncations.clear()
-        return found
+            comparison.peer_truncations.clear()
+        return comparison
 
     return compare
 
@@ -388,7 +390,7 @@ PLANTED: dict[str, PlantedBug] = {
 
 @contextmanager
 def plant_bug(name: str) -> Iterator[PlantedBug]:
-    """Activates a bug, and the one beside it, while the context lasts."""
+    """Activates a bug and its companion for the duration of the block."""
     bug = (PLANTED | _COMPANION_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
     with plant_bug(bug.beside) if bug.beside else nullcontext(), replaced:

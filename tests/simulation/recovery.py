@@ -12,7 +12,7 @@ from tests.simulation.replica import Replica
 
 
 class Leader:
-    """The recovery reconcilers of one leadership."""
+    """The recovery reconcilers of one leadership term."""
 
     def __init__(self, replica: Replica) -> None:
         controller = replica.controller

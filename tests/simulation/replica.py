@@ -1,6 +1,6 @@
-"""One replica of a simulated controller: the core's state, proposals and clock, with a simulated log. It collects
-writes, proposes, appends, applies and answers in this order, as the controller's journal does. It can crash and
-pause.
+"""A simulated controller replica: the core's state, proposals and clock, on a simulated log.
+
+Like the controller's journal, it batches writes, proposes, appends, applies and then responds. It can crash and pause.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Answer = Callable[[Any, Exception | None], None]
 #: Maximum number of rebuilds until a state no longer changes. The tree is four levels deep.
 MAX_REPLAYS = 8
 
-#: Reasons for unapplied runs that forgeries and revocations cause.
+#: Reasons for unapplied batches that forgeries and revocations cause.
 EXPECTED = frozenset({"STREAM_REVOKED", "BATCH_SIGNATURE_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
 
 #: Delay before the next write to a full log.
@@ -52,12 +52,12 @@ LEASE_NOTICE_MS = 400
 
 
 class NotLeader(Exception):
-    """This replica is not leader, or lost the leadership while the request waited. The outcome is unknown."""
+    """This replica is not the leader, or lost leadership while the request was pending. The outcome is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The decision of the write path for a client."""
+    """The write path's decision on a client request."""
 
     forward_to: str = ""
     place: Place | None = None
@@ -97,15 +97,15 @@ class Replica:
             self.controller.name, VERIFIER, ROOT.public_key, self.controller.fleet.history, known_invalidations
         )
 
-    # Life cycle of the process.
+    # Process lifecycle.
 
     @property
     def process(self) -> str:
-        """Identifies the process. A crash ends it."""
+        """The process's identity, which does not survive a crash."""
         return f"{self.name}/{self._life}"
 
     def later(self, delay_ms: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Schedules work of this process, unless it dies before."""
+        """Schedules an action, which is discarded if the process crashes first."""
         self.world.after(delay_ms, self._wake_for, self._life, action, arguments)
 
     def when_awake(self, action: Callable[..., None], *arguments: Any) -> None:
@@ -121,7 +121,7 @@ class Replica:
             action(*arguments)
 
     def crash(self) -> None:
-        """The process dies, and loses everything that is not in the log."""
+        """Kills the process, which loses everything that is not in the log."""
         self.world.trace(f"{self.name} crashes")
         self.alive = self.paused = False
         self._life += 1
@@ -133,7 +133,7 @@ class Replica:
         self.endpoints.clear()
 
     def restart(self) -> None:
-        """A new process starts and replays the log."""
+        """Starts a new process, which replays the log."""
         self.alive = True
         self.passed_on = ForwardedRequests()
         # After an invalidation, the product also rebuilds its state with the invalidations that it has found.
@@ -145,20 +145,20 @@ class Replica:
         self.world.trace(f"{self.name} is back at offset {self.state.next_offset}")
 
     def pause(self) -> None:
-        """The process is paused (SIGSTOP), without losing anything."""
+        """Pauses the process, like SIGSTOP."""
         self.world.trace(f"{self.name} is paused")
         self.paused = True
 
     def resume(self) -> None:
-        """The process continues, and sees what arrived meanwhile."""
+        """Resumes the process, which handles the input that arrived during the pause."""
         self.world.trace(f"{self.name} wakes")
         self.paused = False
         stalled, self._stalled = self._stalled, []
         for action, arguments in stalled:
             self._wake_for(self._life, action, arguments)
-        self.later(self.world.between(20, LEASE_NOTICE_MS), self._mind_lease)
+        self.later(self.world.between(20, LEASE_NOTICE_MS), self._watch_lease)
 
-    def _mind_lease(self) -> None:
+    def _watch_lease(self) -> None:
         """Makes sure that a replica notices its expired lease, even if it has nothing to write."""
         if self.is_leader and self.token != self.controller.log.token:
             self.step_down()
@@ -202,21 +202,19 @@ class Replica:
             self._catch_up()
         raise InvariantViolated("I1", f"{self.name} does not come to a state that stands")
 
-    def _begin_anew(self) -> None:
-        """A record makes something void that is in effect here, or ends the streams of this controller: the process
-        restarts.
-        """
+    def _restart_for_replay(self) -> None:
+        """Restarts the process after a record has voided applied events, or closed this controller's streams."""
         self.crash()
         self.world.after(self.world.between(1, 50), self.come_online)
 
     def come_online(self) -> None:
-        """The process starts again, unless it is running."""
+        """Restarts the process unless it is running."""
         if not self.alive:
             self.restart()
             self.controller.elect()
 
     def follow(self) -> None:
-        """A standby reads what its leader wrote."""
+        """Applies the leader's new commits on a standby."""
         self._catch_up()
         self._settle()
 
@@ -232,7 +230,7 @@ class Replica:
         return [standing(commit) for commit in self.controller.log.commits[first : first + count]]
 
     def search(self, query: Generator[Any, Any, Any], reply: int | None = None) -> Any:
-        """Serves the log reads of a query, until it ends or asks for something else."""
+        """Serves a query's log reads until it finishes or yields another kind of request."""
         return continue_fork_search(query, lambda offset: self.commits(offset, 1)[0], reply)
 
     @property
@@ -242,7 +240,7 @@ class Replica:
         return self.token == log.token and self.state.next_offset == len(log.commits)
 
     def forgot(self, incarnation: str) -> None:
-        """A peer has more of this controller's events than its own log: it continues with a later incarnation.
+        """Switches to a later incarnation, because a peer has events from this controller that its own log lacks.
 
         Raises `PeerError` for an impossible incarnation, as the controller does.
         """
@@ -250,10 +248,10 @@ class Replica:
             raise PeerError(f"{self.name} cannot have reached incarnation {incarnation}")
         self.world.trace(f"{self.name} forgot what it wrote under incarnation {incarnation}")
         self.controller.incarnation = self.controller.choose_incarnation(incarnation)
-        self._begin_anew()
+        self._restart_for_replay()
 
     def _reappend(self) -> None:
-        """Appends again what only this log had, before anything else is written."""
+        """Reappends the events that only this log had, before any other write."""
         controller = self.controller
         while due := self.state.reappend_queue.next_offsets(2):
             proposal = self.proposal()
@@ -277,11 +275,11 @@ class Replica:
 
     @property
     def is_busy(self) -> bool:
-        """Returns whether writes wait, or are being written."""
+        """Returns whether any write is queued or in progress."""
         return self.in_flight is not None or bool(self._waiting) or bool(self._stalled)
 
     def submit(self, decide: Decide, answer: Answer) -> None:
-        """Runs `decide` on the next proposal. Answers when its commit is durable and applied."""
+        """Runs `decide` on the next proposal. Responds when its commit is durable and applied."""
         if not self.is_leader:
             answer(None, NotLeader())
             return
@@ -320,7 +318,7 @@ class Replica:
 
     @property
     def identity(self) -> Identity:
-        """The identity under which it writes."""
+        """The replica's writer identity."""
         own = self.controller
         return Identity(own.name, own.domain, own.origin(self.state).incarnation)
 
@@ -341,8 +339,9 @@ class Replica:
         return self.controller.fleet.controllers[number].advertised_ms() if number is not None and linked else None
 
     def _reach_log(self, life: int, built: BuiltCommit, known: tuple[FederationState, Origin]) -> None:
-        """The commit arrives at the log: also if its writer is paused, and half of the time if it has died. `known`
-        is what the writer knew, and its origin.
+        """Delivers a commit to the log, even if its writer is paused, and half of the time if the writer has crashed.
+
+        `known` holds what the writer knew, and its origin.
         """
         if life != self._life and self.world.happens(0.5):
             return
@@ -355,14 +354,14 @@ class Replica:
             controller.note_receipts(built)
             self.world.after(1, self._wake_for, life, self._committed, (built,))
         else:
-            self.world.after(1, self._wake_for, life, self._refused, (built,))
+            self.world.after(1, self._wake_for, life, self._on_fenced, (built,))
 
     def _note_commit(self, built: BuiltCommit, state: FederationState, origin: Origin) -> None:
         fleet = self.controller.fleet
         fleet.history.note_commit(state, origin, built)
         fleet.backups.check_repair(self.controller, built.commit.repair)
 
-    def _refused(self, built: BuiltCommit) -> None:
+    def _on_fenced(self, built: BuiltCommit) -> None:
         if self.in_flight is not None and self.in_flight[0] is built:
             gathered = self.in_flight[1]
             self.step_down()
@@ -370,7 +369,7 @@ class Replica:
                 answer(None, NotLeader())
 
     def _no_room(self, built: BuiltCommit) -> None:
-        """The log was full, and the leadership is unchanged: clients get an error, all others try again."""
+        """Handles a full log without a leadership change: client writes fail, and other writes are retried."""
         if self.in_flight is None or self.in_flight[0] is not built:
             return
         clients = {id(a) for a, value in self.in_flight[1] if isinstance(value, Decision)}
@@ -396,7 +395,7 @@ class Replica:
         if self.state.validity.needs_rebuild or self.controller.origin(self.state) != before or can_reappend:
             for answer, _ in gathered:
                 answer(None, NotLeader())
-            self._begin_anew()
+            self._restart_for_replay()
             return
         for answer, value in gathered:
             answer(value, None)
@@ -415,7 +414,7 @@ class Replica:
                 continue  # The stream has really forked, and its revocation names the other version.
             history = self.controller.fleet.history
             if reason == "CHAIN_MISMATCH" and stream in history.theft.altered_streams:
-                continue  # The altered run is kept as evidence, which does not block its stream.
+                continue  # The altered batch is kept as evidence, which does not block its stream.
             if reason == "KEY_SUPERSEDED" and (
                 stream in history.forged or stream.origin.controller in history.forgetful
             ):
@@ -430,7 +429,7 @@ class Replica:
     # Sessions.
 
     def forget(self, endpoint: Endpoint) -> None:
-        """A session has ended. The child connects again."""
+        """Removes a closed session. The child reconnects."""
         if endpoint in self.endpoints:
             self.endpoints.remove(endpoint)
             self.controller.session_ended(endpoint)

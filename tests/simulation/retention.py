@@ -1,4 +1,4 @@
-"""Controllers remove old events from their logs, also while links are down and processes restart."""
+"""Controllers prune old events from their logs, even during partitions and restarts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from federation.storage.retention import IsExpired, SupersededEventFinder, can_p
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 
-#: The events of clients' requests stay until no client repeats the request any more.
+#: Events from client requests are retained until no client can still be retrying.
 REQUESTS_KEPT_MS = 2_500
 
 
 class Retention:
-    """Shortens random parts of random logs."""
+    """Prunes random ranges of random logs."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -33,7 +33,7 @@ class Retention:
             kept_ms = REQUESTS_KEPT_MS if event.request_id else retention_ms
             return time_ms < now_ms - kept_ms
 
-        # A replica that is behind reads a part of the log that is too new to be shortened.
+        # Commits that a lagging replica has yet to read are too recent to prune.
         newest = min(r.state.next_offset for r in controller.replicas if r.alive)
         first, end = sorted(world.between(0, newest) for _ in range(2))
         if world.happens(0.5):
@@ -41,7 +41,7 @@ class Retention:
         self.shorten(controller, leader.state, first, end, is_old)
 
     def shorten(self, controller: Controller, state: FederationState, first: int, end: int, is_old: IsExpired) -> None:
-        """Removes what was replaced long ago from the commits from `first` to `end` (exclusive)."""
+        """Prunes long-superseded events from the commits from `first` to `end` (exclusive)."""
         log = controller.log
         superseded = SupersededEventFinder(partial(can_prune_stream, state, controller.domain), is_old)
         for commit in reversed(log.commits[first:end]):

@@ -1,8 +1,8 @@
-"""Operators retire domains of a fleet that is at work, whether or not their controllers are linked.
+"""Operators retire domains in a running fleet, whether or not their controllers are connected.
 
-Invariant I22: a retired domain counts at no controller above it, and all others still do. Its parent refuses its
-controller, and takes nothing from it once it knows. That the remaining controllers agree,
-also on the history of retired domains, is part of I1, and that a rollout ends without them is part of I19.
+Invariant I22: no ancestor counts a retired domain as a member, and all other domains remain members. Once the parent
+knows of the retirement, it rejects the domain's controller and accepts no events from it. I1 checks that the remaining
+controllers agree, including on the history of retired domains. I19 checks that rollouts finish without those domains.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Retirements:
         """Retires a domain at each controller that considers itself the master-of-record of the domain's parent."""
         fleet, world = self._fleet, self._world
         child = world.rng.choice(fleet.contested if world.happens(0.6) else fleet.controllers[1:])
-        for above in self._above(child):
+        for above in self._ancestors(child):
             if above.leader is not None:
                 above.leader.submit(partial(self._write, child), lambda value, error: None)
 
@@ -52,7 +52,7 @@ class Retirements:
             fleet.history.figures.retirements += is_named
             self._check_link(child)
             below = [child]
-            for above in self._above(child):
+            for above in self._ancestors(child):
                 state = _state(above)
                 if fleet.is_retired(child.domain) and not state.authority.get_path(child.domain):
                     break  # The retirement has cut off the domain's declaration.
@@ -62,7 +62,7 @@ class Retirements:
                 below.append(above)
 
     def _check_link(self, child: Controller) -> None:
-        parent = self._above(child)[0]
+        parent = self._ancestors(child)[0]
         offset = _state(parent).retired_at.get(child.domain)
         if (offset is not None) != (child.is_dismissed and not child.is_linked) and not child.has_left:
             _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
@@ -70,20 +70,20 @@ class Retirements:
             for batch in parent.parse(data).batches:
                 stream = stream_from_message(batch.stream)
                 writer = self._fleet.by_name[stream.origin.controller]
-                # A restored parent gets back from upstream what it had accepted before the retirement.
+                # A restored parent recovers from upstream the events that it had accepted before the retirement.
                 is_recovered = (
                     parent.parent is not None
                     and batch.signature.sequence <= self._fleet.backups.held_before[parent.name, stream]
                 )
-                if child in (writer, *self._above(writer)) and not is_recovered:
+                if child in (writer, *self._ancestors(writer)) and not is_recovered:
                     _fail(f"{parent.name} took {stream} after {child.domain} was retired")
 
-    def _above(self, controller: Controller) -> list[Controller]:
-        """Returns the controllers above one, the nearest first."""
+    def _ancestors(self, controller: Controller) -> list[Controller]:
+        """Returns a controller's ancestors, nearest first."""
         if controller.parent is None:
             return []
         parent = self._fleet.controllers[controller.parent]
-        return [parent, *self._above(parent)]
+        return [parent, *self._ancestors(parent)]
 
 
 def _state(controller: Controller) -> ObservedState:

@@ -35,7 +35,7 @@ ROLLOUT_TREES = ((0, 0, 0), (0, 0, 0), (0, 0, 1), (0, 0, 1), (0, 0, 1, 1))
 
 
 def simulate(seed: int, *, verbose: bool = False) -> Statistics:
-    """Simulates the fleet of one seed, and returns its numbers. Raises `InvariantViolated`."""
+    """Simulates the fleet of one seed, and returns its statistics. Raises `InvariantViolated`."""
     return simulate_fleet(seed, verbose=verbose).history.figures
 
 

@@ -1,4 +1,4 @@
-"""The log of one controller, like one in etcd. It survives crashes."""
+"""A controller's log, modeled on the etcd backend. It survives crashes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.world import InvariantViolated
 
 
 class LogCopy(NamedTuple):
-    """The commits of a log at some time, parsed and as bytes."""
+    """A snapshot of a log's commits, both parsed and serialized."""
 
     commits: tuple[event_pb2.Commit, ...]
     data: tuple[bytes, ...]
@@ -27,10 +27,10 @@ class SimulatedLog:
         self.commits: list[event_pb2.Commit] = []
         self.data: list[bytes] = []
         self.token = 0
-        #: True: the log is full. Everything else works.
+        #: Whether the log is full. Operations other than appends still work.
         self.is_full = False
         self.durable: dict[StreamId, int] = {}
-        #: Commits as they were before old events were removed from them.
+        #: The commits before pruning.
         self.complete: list[event_pb2.Commit] = []
 
     def elect(self) -> int:
@@ -52,7 +52,7 @@ class SimulatedLog:
         return True
 
     def shorten(self, first: int, commits: list[event_pb2.Commit]) -> None:
-        """Replaces the commits from the offset `first` on by commits that lack old events."""
+        """Replaces the commits from offset `first` onward with their pruned versions."""
         end = first + len(commits)
         self.complete += [
             old for old, new in zip(self.commits[first:end], commits, strict=True) if old.batches != new.batches
@@ -61,7 +61,7 @@ class SimulatedLog:
         self.data[first:end] = [commit.SerializeToString() for commit in commits]
 
     def copy(self) -> LogCopy:
-        """Returns a copy, as a backup has it."""
+        """Returns a copy for a backup."""
         return LogCopy(tuple(self.commits), tuple(self.data), tuple(self.complete))
 
     def restore(self, copy: LogCopy) -> None:

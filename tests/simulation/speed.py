@@ -1,4 +1,5 @@
 """`python -m tests.simulation.speed`: simulated fleets per second on one core, with the real core and all its checks.
+
 The baseline is one replica that merges the events of the same fleets from a log, without network, faults or checks.
 """
 
@@ -19,7 +20,7 @@ SEEDS_A_RUN = 150
 
 
 def run() -> dict[str, Any]:
-    """Measures both with the same seeds. Each run has other seeds."""
+    """Measures the simulation and the baseline with the same seeds, which differ between runs."""
     simulated, replayed = [], []
     events = 0
     for number in range(RUNS):

@@ -36,7 +36,7 @@ from tests.simulation.run import quiesce
 from tests.simulation.theft.host import StolenHost
 from tests.simulation.world import InvariantViolated, World
 
-#: Time in which connected controllers get in sync, also over slow links.
+#: The time that connected controllers need to get in sync, even over slow links.
 STEP_MS = 4_000
 
 

@@ -15,7 +15,7 @@ from tests.simulation.network import DOWN, UP
 from tests.simulation.run import quiesce
 from tests.simulation.world import InvariantViolated, World
 
-#: Time in which connected controllers get in sync, also over slow links.
+#: The time that connected controllers need to get in sync, even over slow links.
 STEP_MS = 4_000
 
 

@@ -1,4 +1,4 @@
-"""Simulated time and randomness. One queue has all future events, and everything random depends on the seed."""
+"""Simulated time and randomness. A single queue holds all future events, and the seed determines every choice."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 #: Wall clock at the start of every simulation, in milliseconds since the epoch.
 EPOCH_MS = 1_700_000_000_000
 
-#: Maximum number of events. More mean an endless loop.
+#: The event limit. Exceeding it indicates an infinite loop.
 MAX_EVENTS = 60_000
 
 
@@ -28,7 +28,7 @@ class World:
     def __init__(self, seed: int, *, verbose: bool = False, max_events: int = MAX_EVENTS) -> None:
         self.seed, self.rng = seed, random.Random(seed)
         self.now_ms = 0
-        #: Time of the clocks that was skipped, because nothing happened.
+        #: The idle time that the clocks have skipped.
         self.idle_ms = 0
         self.events = 0
         self._max_events = max_events
@@ -42,7 +42,7 @@ class World:
         return EPOCH_MS + self.now_ms + self.idle_ms
 
     def after(self, delay_ms: int, action: Callable[..., None], *arguments: Any) -> None:
-        """Schedules something. Events for the same time happen in the order of these calls."""
+        """Schedules an action. Actions due at the same time run in the order in which they were scheduled."""
         self._count += 1
         heapq.heappush(self._queue, (self.now_ms + delay_ms, self._count, action, arguments))
 
@@ -51,7 +51,7 @@ class World:
         queue = self._queue
         while queue and queue[0][0] <= end_ms:
             self.now_ms, _, action, arguments = heapq.heappop(queue)
-            self._note()
+            self._count_event()
             action(*arguments)
         self.now_ms = end_ms
 
@@ -60,20 +60,20 @@ class World:
         queue = self._queue
         while queue:
             self.now_ms, _, action, arguments = heapq.heappop(queue)
-            self._note()
+            self._count_event()
             action(*arguments)
 
     def renew_events(self) -> None:
-        """Allows as many events from now on as at the start."""
+        """Resets the event limit."""
         self._max_events = self.events + MAX_EVENTS
 
-    def _note(self) -> None:
+    def _count_event(self) -> None:
         self.events += 1
         if self.events > self._max_events:
             raise InvariantViolated("I15", f"the fleet is not quiet after {self._max_events} events")
 
     def between(self, low: int, high: int) -> int:
-        """Returns a random whole number from `low` to `high`, including both."""
+        """Returns a random integer from `low` to `high`, inclusive."""
         return low + int(self.rng.random() * (high - low + 1))
 
     def happens(self, probability: float) -> bool:
@@ -81,6 +81,6 @@ class World:
         return self.rng.random() < probability
 
     def trace(self, text: str) -> None:
-        """Prints what happens, if the simulation is verbose."""
+        """Prints a trace message if the simulation is verbose."""
         if self.verbose:
             print(f"{self.now_ms:>7} {text}")

@@ -1,11 +1,10 @@
-"""A year in the life of one zone, below a region and the root: daily reports, a new configuration every month, links
-that are down for days, restarts, new leaders, and a backup that is restored.
+"""Simulates a year of one zone under a region and the root.
 
-Only a second of each day is simulated. In the rest nothing happens, but clocks go on, so history gets as old as in a
-real year. At the end of each month, all faults end, every invariant is checked, and old events are removed.
+The year has daily reports, monthly configuration changes, partitions that last days, restarts, failovers and a restore.
+Only one second of each day is simulated. The clocks skip the rest, so history ages as in a real year.
 
-Two more things are checked then: history is no longer than configured, and the memory of a controller does not grow
-with the number of reports.
+At the end of each month, all faults are healed, every invariant is checked, and old events are pruned. History must not
+exceed the configured retention, and a controller's memory must not grow with the number of reports.
 """
 
 from __future__ import annotations
@@ -52,8 +51,8 @@ REPORTS_DAYS, STATE_DAYS = 30, 90
 #: The month at whose end a backup is taken, and the day of the next month on which it is restored.
 BACKUP_MONTH, RESTORED_ON_DAY = 7, 9
 
-#: How much more a controller may have in memory than after the first quarter. Configurations are kept for ever. Reports
-#: would take three times as much by the end of the year.
+#: The allowed growth factor of a controller's state after the first quarter. Configurations are kept forever. Retained
+#: reports would take three times as much by the end of the year.
 MAX_GROWTH = 2.5
 
 #: The maximum clock skew. Each clock's skew is constant until all faults end.
@@ -64,7 +63,7 @@ MAX_EVENTS = 500_000
 
 
 def simulate_year(seed: int, *, verbose: bool = False) -> Statistics:
-    """Simulates the year of one seed, and returns its numbers. Raises `InvariantViolated`."""
+    """Simulates the year of one seed, and returns its statistics. Raises `InvariantViolated`."""
     gc.disable()
     try:
         return Year(seed, verbose=verbose).run()
@@ -90,19 +89,19 @@ class Year:
         self._sizes: dict[str, int] = {}
 
     def run(self) -> Statistics:
-        """Simulates the year, and returns its numbers. Raises `InvariantViolated`."""
+        """Simulates the year, and returns its statistics. Raises `InvariantViolated`."""
         self._fleet.start()
         backup = None
         for month in range(1, MONTHS + 1):
-            self._live_through(backup)
+            self._simulate_month(backup)
             backup = self._backups.take(self._zone) if month == BACKUP_MONTH else None
-            self._look_back(month)
+            self._check_and_prune(month)
             self._fleet.enable_faults()
         self._fleet.history.figures.events = self._world.events
         return self._fleet.history.figures
 
-    def _live_through(self, backup: Backup | None) -> None:
-        """Simulates the days of a month. `backup` is restored in it."""
+    def _simulate_month(self, backup: Backup | None) -> None:
+        """Simulates one month, during which `backup` is restored."""
         clients, world = self._clients, self._world
         for controller, skew_ms in zip(self._fleet.controllers, self._skews_ms, strict=True):
             controller.skew_ms = skew_ms
@@ -112,7 +111,7 @@ class Year:
         day = world.between(1, DAYS_A_MONTH - 2)
         for _ in range(4):
             self._on_day(day, clients.ask)
-        for disturb in (clients.transfer, self._cut_off, self._restart):
+        for disturb in (clients.transfer, self._partition_zone, self._restart):
             self._on_day(world.between(1, DAYS_A_MONTH - 1), disturb)
         if backup is not None:
             self._on_day(RESTORED_ON_DAY, self._backups.restore, self._zone, backup)
@@ -124,8 +123,8 @@ class Year:
         at_ms = day * AWAKE_MS + self._world.between(0, AWAKE_MS - 1)
         self._world.after(at_ms, action, *arguments)
 
-    def _cut_off(self) -> None:
-        """The zone has no link for some days."""
+    def _partition_zone(self) -> None:
+        """Partitions the zone for several days."""
         world, network = self._world, self._fleet.network
         days = world.between(1, 10)
         world.trace(f"the zone is cut off for {days} days")
@@ -134,11 +133,11 @@ class Year:
         world.after(days * AWAKE_MS, network.clear, self._zone.number)
 
     def _restart(self) -> None:
-        """The zone's leader dies, and its other replica takes over."""
+        """Crashes the zone's leader, so that the other replica takes over."""
         self._faults.crash(self._zone)
 
-    def _look_back(self, month: int) -> None:
-        """Ends all faults, checks everything, and removes old events."""
+    def _check_and_prune(self, month: int) -> None:
+        """Heals all faults, checks the invariants, and prunes old events."""
         self._faults.heal()
         quiesce(self._world, self._fleet)
         self._world.trace(f"month {month} is over")
@@ -167,7 +166,7 @@ class Year:
         return time_ms < self._world.wall_ms - days * DAY_MS
 
     def _check_history(self, controller: Controller, state: FederationState) -> None:
-        """Of the reports from before the history, only the last one of each node is left.
+        """Checks that only each node's last report remains from before the retention period.
 
         Streams that were repaired after a restore stay complete.
         """
@@ -190,12 +189,12 @@ class Year:
 
 
 def size_of(state: FederationState) -> int:
-    """Returns how many elements all collections of a state have.
+    """Returns the total number of elements in a state's collections.
 
     Arrays and stream indexes do not count: an index has an entry for each batch, and only a store evicts its pages.
     Neither do ring buffers, which are bounded but can take more than a simulated year to fill.
     """
-    # The simulation notes more in the same object.
+    # Skips the attributes that the simulation adds to the state.
     names = vars(FederationState(state.controller, VERIFIER, ROOT.public_key))
     size, seen, left = 0, set[int](), [getattr(state, name) for name in names]
     while left:

@@ -1,11 +1,11 @@
-"""A clock that tests advance. The event loop and the clocks of the module `time` all follow it.
+"""A clock that tests advance. The event loop and the clocks of the `time` module all follow it.
 
-In a test that stays within its process, the clock stands still while there is work, also in threads. When all tasks
-wait, it jumps to the next timer. So waiting takes no real time, and a slow machine makes nothing time out.
-A thread can wait for time to pass only inside `time.sleep`, `asyncio.run` or `Clock.run`.
+In an in-process test, the clock stands still while there is work, including in threads. When all tasks wait, it jumps
+to the next timer. So waiting takes no real time, and a slow machine causes no timeouts. A thread can wait for time to
+pass only inside `time.sleep`, `asyncio.run` or `Clock.run`.
 
-In a test with sockets or processes, nobody knows what is on its way. The clock runs in real
-time there, and jumps only within `Clock.advance`.
+In a test with sockets or processes, the clock cannot tell whether data is in flight. It runs in real time there, and
+jumps only within `Clock.advance`.
 
 `datetime.now` follows the clock too. File timestamps do not.
 """
@@ -25,7 +25,7 @@ import time_machine
 
 T = TypeVar("T")
 
-#: An event loop that has not waited for this many turns runs code that polls. Each further turn takes `TURN_NS`.
+#: An event loop that has not blocked for this many iterations is busy-polling. Each further one takes `TURN_NS`.
 FREE_TURNS, TURN_NS = 1_000, 100_000
 
 #: Where the virtual monotonic clock starts. With a fixed value, timers round alike and fire in one order in every run.
@@ -150,7 +150,7 @@ class Clock:
         """Returns a clock function that starts at `first_ns`."""
         if self._runs_in_real_time:
             return lambda: first_ns + self._skipped_ns + _real_ns() - self._began_ns
-        # It begins with a whole millisecond, so that every run rounds its timestamps alike.
+        # Starts on a whole millisecond, so that every run rounds its timestamps the same way.
         return lambda: first_ns + -first_ns % 1_000_000 + self._skipped_ns
 
     def _run_in_thread(self, *call: Any) -> asyncio.Future[Any]:

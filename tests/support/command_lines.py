@@ -9,8 +9,8 @@ ANY = "\0"
 
 
 def find_unknown_word(command: click.Command, arguments: list[str]) -> str | None:
-    """Returns the first word that is no command or option of the program, or None if all are."""
-    # With resilient parsing, an unknown command is None and no error.
+    """Returns the first word that is not one of the program's commands or options, or None."""
+    # With resilient parsing, an unknown command resolves to None instead of raising.
     context = click.Context(command, resilient_parsing=True)
     known = _options_of(command)
     words = iter(arguments)
@@ -24,17 +24,17 @@ def find_unknown_word(command: click.Command, arguments: list[str]) -> str | Non
         elif isinstance(command, click.Group):
             if ANY in word:
                 return None
-            _, found, _ = command.resolve_command(context, [word])
-            if found is None:
+            _, subcommand, _ = command.resolve_command(context, [word])
+            if subcommand is None:
                 return word
-            command, context = found, click.Context(found, parent=context, resilient_parsing=True)
-            # Of the program's own options, a command has only those that it declares again.
+            command, context = subcommand, click.Context(subcommand, parent=context, resilient_parsing=True)
+            # A command accepts only those top-level options that it redeclares.
             known = _options_of(command) | (known if isinstance(command, click.Group) else {})
     return None
 
 
 def _options_of(command: click.Command) -> dict[str, bool]:
-    """Returns the names of options, with whether they take a value."""
+    """Maps each option name to whether the option takes a value."""
     takes_value = {"--help": False, "-h": False}
     for option in command.params:
         if isinstance(option, click.Option):

@@ -23,7 +23,7 @@ def no_free_space() -> Iterator[None]:
 
 
 class SmallDisk:
-    """A file system in memory, mounted below a directory. Mounting needs root permissions."""
+    """A tmpfs, mounted under a directory. Requires root."""
 
     def __init__(self, path: Path, size_bytes: int) -> None:
         self.path = path
@@ -53,7 +53,7 @@ class SmallDisk:
                     continue
 
     def free_space(self) -> None:
-        """Deletes what `fill` wrote."""
+        """Deletes the data that `fill` wrote."""
         self._ballast.unlink()
 
     def set_read_only(self, read_only: bool) -> None:

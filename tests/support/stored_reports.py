@@ -17,13 +17,13 @@ def _query(file: Path, statement: str, *parameters: str) -> list[Any]:
 
 
 def last_buffered_report(state_dir: Path, node: str) -> int:
-    """Returns the number of the last report that a relay buffers for a node, or 0 if there is none."""
+    """Returns the sequence number of the last report that a relay buffers for a node, or 0 if there is none."""
     [(last,)] = _query(state_dir / "relay.db", "SELECT MAX(last) FROM kept WHERE node = ?", node)
     return int(last or 0)
 
 
 def last_logged_report(data_dir: Path, node: str) -> int:
-    """Returns the number of a node's last report in a controller's log.
+    """Returns the sequence number of a node's last report in a controller's log.
 
     Asserts that the log has every report up to that one exactly once, and in order within each lane.
     """

@@ -127,7 +127,7 @@ def select_for_bundle(
 
 
 def write_bundles(batches: Sequence[event_pb2.EventBatch], directory: Path, rng: random.Random) -> list[bytes]:
-    """Real files, each of some consecutive batches."""
+    """Writes real bundle files, each with a few consecutive batches."""
     files: list[bytes] = []
     rest = list(batches)
     while rest or not files:
@@ -179,7 +179,7 @@ def left_behind(state: FederationState) -> dict[str, Any]:
 
 
 def compare_bundle_with_stream(fleet: Fleet, rng: random.Random, directory: Path) -> int:
-    """Compares both ways for some children of a fleet; how many there were."""
+    """Compares bundle sync with network sync for some of a fleet's children, and returns their count."""
     children = [c for c in fleet.controllers if c.parent is not None]
     for child in rng.sample(children, min(2, len(children))):
         assert child.parent is not None

@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("controller", "federation", "souverix")
 
-#: These report a fault of the program, which no caller handles.
+#: These indicate a bug, which no caller handles.
 PROGRAMMING_ERRORS = {"AssertionError", "NotImplementedError"}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef

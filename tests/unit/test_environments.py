@@ -32,7 +32,7 @@ NOT_IMPORTED_HERE = {"backports-zstd"} if sys.version_info >= (3, 14) else set()
 
 
 def package_of(module: str) -> str:
-    """The unit that an environment has wholly or not at all."""
+    """Returns the unit that an environment includes either entirely or not at all."""
     parts = module.split(".")
     return ".".join(parts[:2]) if parts[0] == "souverix" else parts[0]
 

@@ -117,7 +117,7 @@ def describe(label: str, write: Write) -> dict[str, str]:
 
 @functools.cache
 def worked_example() -> dict[str, str]:
-    """Every label of the document with the value the code gives."""
+    """Returns the computed value for every label in the document."""
     root, zone = Controller(GLOBAL, GLOBAL_KEY), Controller(ZONE, ZONE_KEY)
     genesis = begin_federation(root)
     root.send_all(zone, BEGIN_MS + 10)

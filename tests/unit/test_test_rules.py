@@ -28,7 +28,7 @@ IMPORT_OF_A_TEST = re.compile(r"^\s*(from tests\b.*\btest_|import tests\b.*\btes
 
 
 def sleeps(node: ast.AST) -> Iterator[int]:
-    """Yields the lines of sleeps. A pause in a `while` loop is none, nor is `sleep(0)`, which lets other tasks run."""
+    """Yields the lines with sleeps, except for those in `while` loops and `sleep(0)`, which only yields."""
     if isinstance(node, ast.Call) and re.fullmatch(r"(asyncio\.|time\.)?sleep", ast.unparse(node.func)):
         if ast.unparse(node.args[0]) != "0":
             yield node.lineno
@@ -53,5 +53,5 @@ def test_no_test_sleeps(sources: dict[Path, str]) -> None:
 
 
 def test_no_module_imports_a_test_module(sources: dict[Path, str]) -> None:
-    """Move what they share to a module beside them."""
+    """Move shared code to a helper module."""
     assert not [path for path, source in sources.items() if IMPORT_OF_A_TEST.search(source)]

@@ -1,3 +1,4 @@
-"""Benchmarks with real processes. Each benchmark is a module with a function `run`. It also measures a baseline to
-compare with. The results are published in docs/deploy/sizing.md.
+"""Benchmarks with real processes. The results are published in docs/deploy/sizing.md.
+
+Each benchmark is a module with a `run` function, which also measures a baseline.
 """

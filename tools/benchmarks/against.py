@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 _CODE = Path("tools/benchmarks")
 
-#: Pairs of runs. With five, the median is not affected by two disturbed ones.
+#: The number of run pairs. The median of five tolerates two outliers.
 PAIRS = 5
 
 #: Interval at which the CPU time of the controllers is read. The last interval of a controller is not counted.
@@ -79,7 +79,7 @@ def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
     before: list[Run] = []
     for number in range(1, pairs + 1):
         print_progress(f"{name}: pair {number} of {pairs}")
-        # The order changes, so that a machine that becomes slower affects both builds.
+        # Alternates the order, so that a gradual slowdown of the machine affects both builds.
         for build in (ROOT, earlier) if number % 2 else (earlier, ROOT):
             (now if build is ROOT else before).append(run(name, build))
     return {
@@ -105,11 +105,11 @@ def _median(runs: Sequence[Run], figure: str) -> float | None:
 
 
 def spread(ratios: Sequence[float]) -> dict[str, float]:
-    """Returns the median, the lowest and the highest value. Empty without ratios."""
+    """Returns the median, minimum and maximum, or an empty dict if there are no ratios."""
     if not ratios:
         return {}
-    found = {"median": statistics.median(ratios), "low": min(ratios), "high": max(ratios)}
-    return {name: rounded(value) for name, value in found.items()}
+    summary = {"median": statistics.median(ratios), "low": min(ratios), "high": max(ratios)}
+    return {name: rounded(value) for name, value in summary.items()}
 
 
 def run(name: str, build: Path) -> Run:
@@ -137,16 +137,16 @@ def run(name: str, build: Path) -> Run:
 def controllers_cpu_s(build: Path) -> dict[int, float]:
     """Returns the CPU time of each running controller of a build, by process id. Reads Linux's /proc."""
     python = str(build / ".venv" / "bin" / "python")
-    found = {}
+    cpu_s_by_pid = {}
     for directory in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # The process has ended.
             command = (directory / "cmdline").read_text().split("\0")
             if command[0] == python and "controller.main" in command:
-                # Behind the name in parentheses, utime and stime are the fields 11 and 12: proc(5).
+                # utime and stime are fields 11 and 12 after the parenthesized name. See proc(5).
                 fields = (directory / "stat").read_text().rpartition(")")[2].split()
                 ticks = int(fields[11]) + int(fields[12])
-                found[int(directory.name)] = ticks / os.sysconf("SC_CLK_TCK")
-    return found
+                cpu_s_by_pid[int(directory.name)] = ticks / os.sysconf("SC_CLK_TCK")
+    return cpu_s_by_pid
 
 
 if __name__ == "__main__":

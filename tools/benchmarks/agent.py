@@ -1,6 +1,6 @@
-"""Benchmark: what an agent costs that is connected and has nothing to do: memory, and traffic of its link.
+"""Benchmark: the memory usage and network traffic of an idle, connected agent.
 
-The baseline is a gRPC client that only keeps a stream (`tools.benchmarks.idle_stream`).
+The baseline is a gRPC client that only keeps a stream open (`tools.benchmarks.idle_stream`).
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ ZONE = "edge-zone-a1"
 #: Defaults of a controller.
 HEARTBEAT_S = AgentsSection().heartbeat_interval_s
 
-#: gRPC measures a new connection often, and after five minutes only every ten seconds.
+#: gRPC probes a new connection frequently, and slows to one probe every ten seconds after five minutes.
 SETTLE_S = 330.0
 
-#: Contains one report, as each interval of five minutes does.
+#: Every five-minute interval contains one report.
 MEASURED_S = 300.0
 DAY_S = 86_400.0
 
@@ -50,10 +50,8 @@ updater = "/bin/true"
 
 
 def run() -> dict[str, Any]:
-    """Returns the memory of an agent in MiB. The report also has the traffic of its link, and the memory of the process
-    that updates a component.
-    """
-    # Compiles the modules if necessary: a process that did this keeps some of the memory.
+    """Returns the report: the agent's memory in MiB, its link traffic, and the updater service's memory."""
+    # Compiles the bytecode in advance, because compiling would inflate the measured process's memory.
     subprocess.run([sys.executable, "-P", "-m", "souverix.node.main", "--version"], stdout=sys.stderr)
     with (
         tempfile.TemporaryDirectory(prefix="souverix-agent-") as path,
@@ -96,7 +94,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
 
 
 def _start_updates(federation: LocalFederation) -> RunningProcess:
-    """Starts the process that updates components, with one that never changes."""
+    """Starts the updater service with one component that never changes."""
     settings = federation.directory / "components.toml"
     settings.write_text(COMPONENT)
     state = federation.directory / "components"
@@ -109,9 +107,7 @@ def _resident_mib(process: RunningProcess) -> float:
 
 
 def _traffic_bytes(link: TcpProxy) -> int:
-    """Returns the bytes in both directions so far, with the headers of all packets, as the kernel counts them: see
-    tcp_info in linux/tcp.h.
-    """
+    """Returns the kernel's byte count for both directions, including packet headers. See tcp_info in linux/tcp.h."""
     [client] = link.clients
     info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 144)
     sent, received, packets_sent, packets_received = struct.unpack_from("=QQII", info, 120)

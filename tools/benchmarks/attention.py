@@ -1,8 +1,8 @@
-"""Benchmark: a policy of the root makes nearly all nodes of a large fleet drift.
+"""Benchmark: a root policy makes nearly all nodes of a large fleet drift.
 
-`python -m tools.benchmarks.attention [NODES]`. The time runs from before the call until the items of the attention
-queue cover every drifting node that the lists have. After `LIMIT_S` the run gives up: then `covered` is less than
-`drifting`, and `s` is the time that the rest would take at the same pace.
+`python -m tools.benchmarks.attention [NODES]`. The time runs from before the call until attention items cover every
+node listed as drifting. The run times out after `LIMIT_S`, in which case `covered` is less than `drifting`, and `s` is
+the time that the rest would take at the same rate.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from tools.benchmarks.resident import resident_mib
 
 NODES = 100_000
 
-#: Longest wait for the queue, in seconds: after the start, and after the policy.
+#: The timeouts for the queue to become complete: after startup, and after the policy change.
 START_LIMIT_S = 600.0
 LIMIT_S = 60.0
 
-#: Seconds between two reads of the queue.
+#: The queue's polling interval.
 ASK_S = 0.25
 
 #: The nodes that get an item for their drift.
@@ -32,7 +32,7 @@ _DRIFT_ITEMS = attention_pb2.ListAttentionItemsRequest(kinds=[attention_pb2.ATTE
 
 
 def run(nodes: int = NODES) -> dict[str, Any]:
-    """Returns the seconds until the queue is complete. Raises `RuntimeError` if it is not before the policy."""
+    """Returns the seconds until the queue is complete. Raises `RuntimeError` if it is incomplete at the start."""
     with recorded_fleet(nodes) as deployment:
         controller, began_s = deployment.controller(DOMAIN), time.monotonic()
         before = count_nodes(deployment, DRIFTING)
@@ -63,7 +63,7 @@ def run(nodes: int = NODES) -> dict[str, Any]:
 
 
 def _wait_until_covered(deployment: Deployment, nodes: int, end_s: float) -> int:
-    """Returns how many nodes the items cover, when the queue is complete with `nodes`, or at `end_s`."""
+    """Waits until the queue is complete and covers `nodes` nodes, or until `end_s`. Returns the number covered."""
     with deployment.stub(DOMAIN) as stub:
         while True:
             page = stub.ListAttentionItems(_DRIFT_ITEMS, timeout=LIMIT_S)

@@ -1,6 +1,4 @@
-"""A gRPC server that only returns messages, as a process: `python -m tools.benchmarks.bare_streams`. It prints its
-port.
-"""
+"""A gRPC echo server that prints its port: `python -m tools.benchmarks.bare_streams`."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ def bare_server() -> Iterator[str]:
         process.wait()
 
 
-async def _answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+async def _echo(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
     reply: bytes | None = None
     async for request in requests:
         reply = reply or request
@@ -44,7 +42,7 @@ async def _answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator
 async def _serve() -> None:
     server = grpc.aio.server()
     server.add_generic_rpc_handlers(
-        [grpc.method_handlers_generic_handler(SERVICE, {"Answer": grpc.stream_stream_rpc_method_handler(_answer)})]
+        [grpc.method_handlers_generic_handler(SERVICE, {"Answer": grpc.stream_stream_rpc_method_handler(_echo)})]
     )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

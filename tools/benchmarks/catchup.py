@@ -1,4 +1,4 @@
-"""Benchmark: events per second that a region receives from a zone that was disconnected, with 100,000 events.
+"""Benchmark: the rate at which a region catches up on 100,000 events from a reconnected zone.
 
 The zone's log is written once (`zone_log`). Each run restores the region's log from before the outage, restores the
 link, and waits until the region's API shows that all events are in effect: received over gRPC, verified, committed to
@@ -41,7 +41,7 @@ EVENTS = 100_000
 #: after another.
 MIRRORED = 5_000
 
-#: Seconds between two checks of the region, so that they cost it little.
+#: The polling interval, which keeps the load on the region low.
 POLL_S = 0.02
 
 #: Maximum duration of a run in seconds.

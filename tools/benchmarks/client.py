@@ -1,5 +1,6 @@
-"""A client with little CPU use, because it shares the cores with what it measures. Requests are serialised before the
-measurement, and replies are parsed after it.
+"""A lightweight client, because it shares CPU cores with the system under test.
+
+Requests are serialized before the measurement, and responses are parsed after it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def desired_state(version: str) -> node_pb2.DesiredState:
 
 
 def declaration(node_id: str, version: str) -> bytes:
-    """Returns a request of `UpdateNode`."""
+    """Returns an `UpdateNode` request."""
     return node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(name=f"nodes/{node_id}", desired_state=desired_state(version))
     ).SerializeToString()
@@ -70,7 +71,7 @@ class Answered(NamedTuple):
 
 
 async def call_all(address: str, method: str, requests: Sequence[bytes], callers: int) -> Answered:
-    """Makes all calls with a number of concurrent clients. Each waits for its reply. Raises `grpc.RpcError`."""
+    """Sends all calls from concurrent clients, each with one call in flight. Raises `grpc.RpcError`."""
     async with grpc.aio.insecure_channel(address, options=_OPTIONS) as channel:
         await channel.channel_ready()
         call: Call = channel.unary_unary(method)

@@ -1,8 +1,8 @@
 """Benchmark: pings to all nodes of a full zone.
 
 `python -m tools.benchmarks.commands [NODES [PART...]]`. The parts are `one` command, and `five` at once. The time runs
-from before the first call until every command is done. After `LIMIT_S` the run gives up: then `succeeded` is less than
-the number of deliveries.
+from before the first call until every command is done. The run times out after `LIMIT_S`, in which case `succeeded` is
+less than the number of deliveries.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         for part in parts:
             time.sleep(REST_S)
             print_progress(f"commands: {part}; the controller is process {deployment.controller(DOMAIN).pid}")
-            found = {f"{part}_{k}": value for k, value in ping(zone, COMMANDS[part]).items()}
-            print_progress(f"commands: {found}")
-            figures |= found
+            part_figures = {f"{part}_{k}": value for k, value in ping(zone, COMMANDS[part]).items()}
+            print_progress(f"commands: {part_figures}")
+            figures |= part_figures
     return single_run("commands", next(iter(figures)), figures)
 
 
@@ -61,21 +61,21 @@ def ping(zone: LinkedZone, commands: int) -> dict[str, float]:
     began_s, before_cpu_s = time.monotonic(), cpu_s(controller)
     with ThreadPoolExecutor(commands) as callers:
         issued = list(callers.map(deployment.call, [DOMAIN] * commands, [request] * commands))
-    # The controller is asked only at the end, because it reads all deliveries for the answer.
+    # Queries the controller only at the end, because each query reads all deliveries.
     answered = before.acknowledged_results + deliveries
     swarm.wait(lambda now: now.acknowledged_results >= answered, LIMIT_S)
     while True:
         reads = (command_pb2.GetCommandRequest(name=reply.command.name) for reply in issued)
-        found = [deployment.call(DOMAIN, read).command for read in reads]
+        issued_commands = [deployment.call(DOMAIN, read).command for read in reads]
         took_s = time.monotonic() - began_s
-        if all(command.done for command in found) or took_s > LIMIT_S:
+        if all(command.done for command in issued_commands) or took_s > LIMIT_S:
             break
         time.sleep(ASK_S)
     after = swarm.counters()
     return {
         "s": took_s,
         "cpu_s": cpu_s(controller) - before_cpu_s,
-        "succeeded": sum(command.deliveries.succeeded for command in found),
+        "succeeded": sum(command.deliveries.succeeded for command in issued_commands),
         "events_a_delivery": (deployment.events(DOMAIN).total() - events) / deliveries,
         "sends": after.commands - before.commands,
         "repeated_sends": after.repeated_commands - before.repeated_commands,

@@ -1,6 +1,4 @@
-"""A federation as it is deployed, for the benchmarks of whole zones: the product's default settings, mutual TLS with
-roles, and one core for each controller.
-"""
+"""A production-like federation for zone benchmarks: default settings, mTLS, RBAC, and one core per controller."""
 
 from __future__ import annotations
 
@@ -25,10 +23,10 @@ from tools.lab.layout import OPERATOR, DomainPlan, Setup
 from tools.lab.processes import RunningProcess
 from tools.lab.stubs import Stub
 
-#: Time limit of a call, in seconds. An overloaded controller answers late.
+#: The RPC timeout, which allows for an overloaded controller.
 CALL_TIMEOUT_S = 60.0
 
-#: A process has settled when it uses at most this much more of a core than when it was idle.
+#: A process has settled when its CPU usage is within this many cores of its idle usage.
 SETTLED_CORES = 0.04
 
 _CORES = sorted(os.sched_getaffinity(0))
@@ -39,7 +37,7 @@ _OWN_CORE, _OTHER_CORES = _CORES[-1], _CORES[:-1] or _CORES
 
 @contextmanager
 def _on_cores(cores: Sequence[int]) -> Iterator[None]:
-    """The threads and processes that the block starts stay on these cores."""
+    """Pins the threads and processes that the block starts to the given cores."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cores)
     try:
@@ -130,7 +128,7 @@ def used_cores(processes: Sequence[RunningProcess], duration_s: float) -> list[f
 def wait_until_idle(
     processes: Sequence[RunningProcess], idle_cores: Sequence[float], look_s: float, limit_s: float
 ) -> bool:
-    """Waits until the background work of processes has paused for `look_s`. Returns whether that was in time."""
+    """Waits until the processes have been idle for `look_s`. Returns False on timeout."""
     end_s = time.monotonic() + limit_s
     while time.monotonic() < end_s:
         used = used_cores(processes, look_s)
@@ -143,8 +141,10 @@ def wait_until_idle(
 def create_deployment(
     plans: Sequence[DomainPlan], measured: str = "", enrolling: Sequence[str] = ()
 ) -> Iterator[Deployment]:
-    """Lays out a deployment in a temporary directory. Nothing runs yet. Programs that the block starts keep off the
-    core of the measured controller, and may have as many connections as the system allows.
+    """Lays out a deployment in a temporary directory, without starting it.
+
+    Programs that the block starts avoid the measured controller's core, and may have as many connections as the system
+    allows.
 
     `measured` defaults to the last plan's domain. The controllers of the `enrolling` domains hold their CA's key.
     """

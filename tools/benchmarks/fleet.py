@@ -1,7 +1,7 @@
-"""The records of a large, realistic fleet: what is declared for each node and what it reports.
+"""The records of a large, realistic fleet: each node's desired and reported state.
 
-The nodes have few releases and configurations, and most run what is declared. Measurements differ between nodes. No
-node is connected, and no connectivity mode will change soon: most nodes connect at intervals, the others are
+The nodes have few releases and configurations, and most are in their desired state. Measurements differ between nodes.
+No node is connected, and no connectivity mode will change soon: most nodes connect at intervals, the others are
 disconnected.
 """
 
@@ -65,9 +65,7 @@ def policies() -> Iterator[tuple[str, policy_pb2.PolicySpec]]:
 
 
 def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeRecords]:
-    """Yields the records of a number of nodes, with `NODES_A_ZONE` in each zone. Equal seeds and times give equal
-    records.
-    """
+    """Yields node records, with `NODES_A_ZONE` nodes per zone. The seed and the time determine the result."""
     rng = random.Random(seed)
     declarations = [_declared(rng) for _ in range(DECLARATIONS)]
     reports = [{kind: _reported(declared, kind) for kind in REPORTS} for declared in declarations]

@@ -40,7 +40,7 @@ _OPERATOR = "user:operator"
 
 
 class _Forgotten(ColdSubjects):
-    """Forgets what was committed, because each node is written only once."""
+    """Discards committed state, because each node is written only once."""
 
     def load(self, domain: str, subject: str) -> Aspects:
         raise CorruptStore(f"{subject} of {domain} is written twice")

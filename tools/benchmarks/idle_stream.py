@@ -1,7 +1,6 @@
-"""A gRPC client that does nothing but keep one stream: `python -m tools.benchmarks.idle_stream ADDRESS METHOD
-INTERVAL_S`.
+"""An idle gRPC client with one stream: `python -m tools.benchmarks.idle_stream ADDRESS METHOD INTERVAL_S`.
 
-It sends a byte in each interval and waits for the answer.
+It sends one byte per interval, and waits for the response.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import sys
 import grpc.aio
 
 
-async def _keep(address: str, method: str, interval_s: float) -> None:
+async def _keep_stream_open(address: str, method: str, interval_s: float) -> None:
     async with grpc.aio.insecure_channel(address) as channel:
         stream: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)()
         while True:
@@ -22,4 +21,4 @@ async def _keep(address: str, method: str, interval_s: float) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_keep(sys.argv[1], sys.argv[2], float(sys.argv[3])))
+    asyncio.run(_keep_stream_open(sys.argv[1], sys.argv[2], float(sys.argv[3])))

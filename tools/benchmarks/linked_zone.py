@@ -1,4 +1,4 @@
-"""A zone of a deployment with the nodes of the load generator: fills it, and checks what it has recorded."""
+"""Fills a deployment's zone with the load generator's nodes, and checks what the zone has recorded."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from tools.benchmarks.report import print_progress
 from tools.benchmarks.swarm.driver import Swarm
 from tools.benchmarks.swarm.nodes import create_node_request, node_id
 
-#: Nodes that connect for the first time at once. It keeps a controller busy, and is no storm.
+#: The number of concurrent first connections: enough to keep a controller busy without overloading it.
 FIRST_CONTACTS = 32
 
-#: A wait for nodes ends when they fall behind a steady pace that begins after `GRACE_S` and has all at `LIMIT_S`.
+#: A wait for nodes fails if they fall behind a linear schedule, from none at `GRACE_S` to all at `LIMIT_S`.
 GRACE_S = 45.0
 LIMIT_S = 300.0
 
 #: Nodes whose history is read to check their reports.
 CHECKED_NODES = 20
 
-#: Seconds between two lines of progress, and between two questions to the controller.
+#: The intervals for printing progress and for polling the controller.
 SAY_S = 15.0
 ASK_S = 0.25
 
 
 @dataclass(slots=True)
 class LinkedZone:
-    """A domain and its nodes. `leader` is the number of the replica that is asked."""
+    """A domain and its nodes. `leader` is the index of the replica to query."""
 
     deployment: Deployment
     domain: str
@@ -60,7 +60,7 @@ class LinkedZone:
             raise RuntimeError(f"only {self.swarm.counters().live} of {size} nodes are live")
 
     def wait_until_linked(self, began_s: float) -> bool:
-        """Waits until all nodes know that they are live. Returns False if they fall behind the pace."""
+        """Waits until all nodes know that they are live. Returns False if they connect too slowly."""
         printed_s = began_s
         while not self.swarm.wait(lambda now: now.live == self.swarm.size, 1.0):
             now_s, counters = time.monotonic(), self.swarm.counters()
@@ -88,9 +88,9 @@ class LinkedZone:
         return int(self.deployment.call(self.domain, request, self.leader).total_size)
 
     def check_reports(self, nodes: Sequence[int], at: str = "") -> None:
-        """Raises `RuntimeError` unless all reports are acknowledged, and the log has those of some nodes once each.
+        """Raises `RuntimeError` unless all reports are acknowledged, and a sample of them is logged exactly once.
 
-        The log is that of the zone, or of domain `at`.
+        Checks the log of domain `at`, by default the zone's.
         """
         counters = self.swarm.counters()
         if counters.acknowledged_reports != self.swarm.ordered_reports:
@@ -100,6 +100,6 @@ class LinkedZone:
                 node=node_id(number), aspects=[aspect_names.ACTUAL_STATE, aspect_names.INVENTORY], page_size=1000
             )
             events = self.deployment.call(at or self.domain, request, self.leader).events
-            found = sorted(event.record.report_sequence for event in events)
-            if found != list(range(1, self.swarm.reports_of(number) + 1)):
-                raise RuntimeError(f"the log has the reports {found} of {request.node}")
+            sequences = sorted(event.record.report_sequence for event in events)
+            if sequences != list(range(1, self.swarm.reports_of(number) + 1)):
+                raise RuntimeError(f"the log has the reports {sequences} of {request.node}")

@@ -1,14 +1,16 @@
-"""Part of the benchmark `payload`: what the next release costs. Alone: `python -m tools.benchmarks.next_release
-[PART]`.
+"""The cost of delivering the next release, as part of the `payload` benchmark.
 
-`uplink`: a real agent in a zone runs three packages and an image, and is then brought to their next patch releases. The
-zone's uplink counts its bytes in both directions, with TLS and the events of the meantime. The packages are wheels that
-pip fetches, packed as tar files. The image has them as its three layers, of which the last changes.
+To run it alone: `python -m tools.benchmarks.next_release [PART]`.
 
-`memory`: the resident memory of an idle agent and its updating process, after they have installed a signed release on a
+`uplink`: a real agent in a zone runs three packages and an image, and is then updated to their next patch releases. The
+zone's uplink counts its bytes in both directions, including TLS overhead and concurrent events. The packages are wheels
+that pip fetches, packed as tar files. The image has them as its three layers, of which the last changes.
+
+`memory`: the resident memory of an idle agent and its updater service, after they have installed a signed release on a
 node with pinned signers.
 
-It uses only the command line, and so runs in earlier builds, too. Those get the image as an archive, and have no pins.
+The benchmark uses only the CLI, and so runs in earlier builds, too. Those get the image as an archive, and have no
+pins.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ class ReleaseSite:
         return subprocess.check_output(command, env=os.environ | context, text=True)
 
     def can_create(self, kind: str) -> bool:
-        """Whether the command line of this build can create a kind."""
+        """Whether this build's CLI can create a resource kind."""
         return f"\n  {kind} " in self.ctl("create", "--help")
 
     def start_agent(self, node: str, updaters: Mapping[str, str], pins: str = "") -> RunningProcess:
@@ -95,9 +97,9 @@ class ReleaseSite:
         settings = self.directory / f"{node}.toml"
         with settings.open("w") as file:
             for name, updater in updaters.items():
-                (place := self.directory / node / name).mkdir(parents=True)
+                (component_directory := self.directory / node / name).mkdir(parents=True)
                 file.write(f"[components.{name}]\nupdater = '{updater}'\nhealthy_s = 1\n")
-                file.write(f"environment = {{ DIRECTORY = '{place}' }}\n")
+                file.write(f"environment = {{ DIRECTORY = '{component_directory}' }}\n")
         if pins:
             settings.with_suffix(".pins.toml").write_text(pins)
         return self._federation.start_agent(_ZONE, node, "--config", str(settings))
@@ -128,7 +130,7 @@ class ReleaseSite:
         self.ctl("create", "image", f"oci:{directory}:latest", "--domain", _ROOT, *release)
 
     def update(self, component: str, version: str, nodes: Sequence[str] = (_NODE,)) -> None:
-        """Desires a version of all nodes, and waits until some have installed it."""
+        """Sets the desired version for all nodes, and waits until the given nodes have installed it."""
         target = f"{component}={version}"
         self.ctl("set", "policy", f"{_ROOT}/releases", "--version", target, "--yes")
         agents = [self._federation.directory / f"agent-{node}" for node in nodes]
@@ -158,7 +160,7 @@ def _site() -> Iterator[ReleaseSite]:
 
 
 def uplink() -> dict[str, float]:
-    """Returns the bytes on the uplink and the size in gzip of each next release, and the ratio of their sums."""
+    """Returns each next release's uplink bytes and gzipped size, and the ratio of their sums."""
     figures: dict[str, float] = {}
     with _site() as site:
         layers: list[list[bytes]] = []
@@ -191,7 +193,7 @@ def uplink() -> dict[str, float]:
 
 
 def memory() -> dict[str, float]:
-    """Returns the medians of the resident memory of idle agents and their updating processes, in MiB."""
+    """Returns the median resident memory of idle agents and of their updater services, in MiB."""
     nodes = [f"n{number}" for number in range(RUNS)]
     with _site() as site:
         key = site.directory / "signer.key" if site.can_create("statement") else None
@@ -213,7 +215,7 @@ def memory() -> dict[str, float]:
 
 
 def _new_signer(file: Path) -> str:
-    """Writes a new private key. Returns pins that demand its statements for the component "app"."""
+    """Writes a new private key. Returns pins that require its statements for the component "app"."""
     key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
     file.touch(0o600)
     file.write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))

@@ -39,8 +39,9 @@ def plans(sync_mode: str, zone_log: str = "etcd") -> list[DomainPlan]:
 
 
 def prepare_partitioned_zone(federation: LocalFederation, events: int) -> ZoneLogWriter:
-    """Connects zone and region once, writes the zone's events while they are disconnected, and saves the region's
-    log. The zone is stopped afterwards.
+    """Syncs the zone and the region once, writes the zone's events during a partition, and saves the region's log.
+
+    Leaves the zone stopped.
     """
     federation.start_all()
     for name in (f"{ZONE}/r1", f"{REGION}/r1", f"{REGION}/etcd"):
@@ -119,13 +120,13 @@ def applied(stub: Stub) -> dict[StreamName, int]:
 def has_applied(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
     """Returns whether every stream is in effect up to the given event."""
     try:
-        held = applied(stub)
+        positions = applied(stub)
     except grpc.RpcError as error:
         # The restored region restarts if the zone has events that the region wrote in an earlier run.
         if error.code() is grpc.StatusCode.UNAVAILABLE:
             return False
         raise
     return all(
-        held.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0) >= number
+        positions.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0) >= number
         for stream, number in wanted.items()
     )

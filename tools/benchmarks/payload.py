@@ -1,8 +1,10 @@
-"""Benchmark: 50 nodes of a zone fetch a payload of 200 MiB at once, which was uploaded at the root. Each stores and
-verifies it, as an agent does. The baseline is nginx beside the nodes, which has the file already, and 50 times curl.
+"""Benchmark: 50 nodes in a zone concurrently fetch a 200 MiB payload that was uploaded at the root.
 
-The link between zone and region counts its bytes: the payload must cross it once, not 50 times. The report also has the
-figures of `tools.benchmarks.next_release`.
+Each node stores and verifies the payload, as an agent does. The baseline is 50 curl processes and a local nginx that
+already has the file.
+
+The payload must cross the link between the zone and the region once, not 50 times. The report also includes the results
+of `tools.benchmarks.next_release`.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ async def _measure() -> dict[str, Any]:
 
 
 async def _took_s(nodes: Path, download_into: Callable[[Path], Awaitable[object]]) -> float:
-    """Returns how long it takes until all nodes have the payload on the disk, each in a directory of its own."""
+    """Returns the time until every node has stored the payload in its own directory."""
     directories = [nodes / f"node-{number:02}" for number in range(NODES)]
     for directory in directories:
         directory.mkdir(parents=True)
@@ -131,7 +133,7 @@ http {{
 
 
 async def _nginx_s(directory: Path, nodes: Path, content: bytes) -> float:
-    """Returns how long nginx and 50 times curl take. Only the downloads, without a verification."""
+    """Returns the time for 50 curl downloads from nginx, without verification."""
     files = directory / "files"
     files.mkdir(parents=True, exist_ok=True)
     await asyncio.to_thread((files / "payload").write_bytes, content)

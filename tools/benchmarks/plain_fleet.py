@@ -1,5 +1,6 @@
-"""The same fleet in plain SQLite, with hand-written SQL, as the baseline for queries. The tables and indexes fit only
-the queries of the benchmark; a product with free filters could not have them.
+"""The query baseline: the same fleet in plain SQLite, with handwritten SQL.
+
+The tables and indexes are tailored to the benchmark's queries, which a product with arbitrary filters cannot do.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class PlainFleet:
 
     @property
     def size(self) -> int:
-        """Returns its size in bytes."""
+        """Returns the file size in bytes."""
         return sum(path.stat().st_size for path in self._path.parent.glob(f"{self._path.name}*"))
 
     def close(self) -> None:
@@ -101,9 +102,7 @@ class PlainFleet:
         self._db.commit()
 
     def take_rows(self, store: Path) -> int:
-        """Adds the rows of the controller's own read model, from its store. The controller must be stopped. Returns
-        their number.
-        """
+        """Copies the read model's rows from a stopped controller's store, and returns their count."""
         self._db.executescript(_ROWS)
         tags: list[tuple[str, str]] = []
         self._db.executemany(
@@ -122,9 +121,7 @@ class PlainFleet:
         _parse(row)
 
     def page(self, which: int, now_ms: int) -> int:
-        """Returns the first page of the nodes that match one of `FILTERS`, parsed, and the number of nodes on all
-        pages.
-        """
+        """Returns the parsed first page of nodes that match one of `FILTERS`, and the total match count."""
         condition, parameters = CONDITIONS[which], {"stale_ms": now_ms - 20_000}
         rows = self._db.execute(
             f"SELECT * FROM nodes JOIN (SELECT id {condition} ORDER BY id LIMIT {PAGE_SIZE})"  # noqa: S608
@@ -147,9 +144,9 @@ def _parse(row: tuple[Any, ...]) -> None:
 
 
 def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]:
-    held = sqlite3.connect(f"file:{store}?mode=ro", uri=True)
+    connection = sqlite3.connect(f"file:{store}?mode=ro", uri=True)
     try:
-        saved = load_checkpoint(read_column_parts(held))
+        saved = load_checkpoint(read_column_parts(connection))
         if saved is None:
             raise ValueError(f"{store} has no checkpoint of the read model")
         for row in range(len(saved.columns)):
@@ -176,4 +173,4 @@ def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]
                 summary.conflicted,
             )
     finally:
-        held.close()
+        connection.close()

@@ -1,4 +1,4 @@
-"""Measures the latency of reads of a whole fleet at a running controller: overviews and filtered pages."""
+"""Measures the latency of fleet-wide queries on a running controller: overviews and filtered pages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CHANNEL_OPTIONS = [("grpc.max_receive_message_length", 16 * 1024 * 1024)]
 #: slow machine.
 START_TIMEOUT_S = 3_600.0
 
-#: Seconds between two checks whether all nodes were read.
+#: The polling interval while the controller reads its nodes.
 LOOK_S = 0.5
 
 #: Number of calls before the measurement, which open connections and fill caches.
@@ -40,13 +40,13 @@ WARM_UP = 3
 
 
 def overview_latencies(address: str, calls: int) -> list[float]:
-    """Reads the root and its children with statistics, a number of times. Returns the seconds of each call."""
+    """Repeatedly reads the root and its children with statistics. Returns the latencies in seconds."""
     request = domain_pb2.ListDomainsRequest(domain="global", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     return asyncio.run(_latencies(address, "ListDomains", [request], calls))
 
 
 def filtered_page_latencies(address: str, calls: int, filters: Sequence[str] = FILTERS) -> list[float]:
-    """Reads filtered pages of 100 nodes, a number of times. Returns the seconds of each call."""
+    """Repeatedly reads filtered pages of 100 nodes. Returns the latencies in seconds."""
     requests = [
         node_pb2.ListNodesRequest(
             domain="global", include_subtree=True, filter=text, page_size=PAGE_SIZE, view=node_pb2.NODE_VIEW_FULL

@@ -33,12 +33,12 @@ class BareEtcds:
         self._etcds.stop()
 
     def endpoint(self, name: str) -> str:
-        """Returns the address of one of them."""
+        """Returns one etcd's address."""
         return self._etcds.etcd_endpoint(name)
 
 
 async def put_rate(endpoint: str, values: Sequence[bytes], in_flight: int) -> float:
-    """Returns puts per second, each with its own key, with a number of concurrent ones."""
+    """Returns the rate of concurrent puts to distinct keys, per second."""
     async with Etcd(EtcdAccess([endpoint])) as etcd:
         numbered = iter(enumerate(values))
 

@@ -1,6 +1,6 @@
-"""A root that knows a large fleet from its log (`fleet`), as it knows the nodes of its zones. No node is linked.
+"""A root whose log holds a large fleet (see `fleet`), as if replicated from its zones. No node is connected.
 
-Its log is in SQLite, because what is measured reads only the controller's memory and store.
+The log is in SQLite, because the measured operations read only the controller's memory and store.
 """
 
 from __future__ import annotations

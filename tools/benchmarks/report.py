@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-#: Number of runs. With five, the median is not affected by two disturbed ones.
+#: The number of runs. The median of five tolerates two outliers.
 RUNS = 5
 
 #: Number of significant digits.
@@ -20,7 +20,7 @@ SIGNIFICANT_DIGITS = 4
 
 @dataclass(slots=True)
 class Measure:
-    """One result: the median of its runs, the target, and the same of something plainer."""
+    """One result: the median of its runs, the target, and the baseline's median."""
 
     name: str
     unit: str
@@ -45,6 +45,7 @@ def build_report(
     benchmark: str, unit: str, runs: Sequence[float], baselines: Mapping[str, Sequence[float]], **further: Any
 ) -> dict[str, Any]:
     """Returns the report: the medians of the runs and of each baseline, and the ratio to the first baseline.
+
     `further` fields are added unchanged. Raises `ValueError` without runs or without a baseline.
     """
     if not runs or not baselines or not all(baselines.values()):
@@ -65,9 +66,9 @@ def build_report(
 
 def single_run(benchmark: str, unit: str, figures: Mapping[str, float]) -> dict[str, Any]:
     """Returns the report of one long run, whose baseline is another build. The first figure is its value."""
-    shown = {name: value if isinstance(value, int) else rounded(value) for name, value in figures.items()}
-    value = next(iter(shown.values()))
-    return {"benchmark": benchmark, "value": value, "unit": unit, "baseline": {}, **shown}
+    rounded_figures = {name: value if isinstance(value, int) else rounded(value) for name, value in figures.items()}
+    value = next(iter(rounded_figures.values()))
+    return {"benchmark": benchmark, "value": value, "unit": unit, "baseline": {}, **rounded_figures}
 
 
 def run_from_command_line(
@@ -89,8 +90,9 @@ def to_json_line(result: Mapping[str, Any]) -> str:
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """Returns the percentile by the nearest-rank method: the smallest value that at least `percent` of the values do
-    not exceed. Raises `ValueError` without values.
+    """Returns the nearest-rank percentile. Raises `ValueError` if there are no values.
+
+    This is the smallest value that at least `percent` of the values do not exceed.
     """
     if not values:
         raise ValueError("there is no percentile of nothing")

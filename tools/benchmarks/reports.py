@@ -1,15 +1,14 @@
-"""Benchmark: what a changed report costs on its way from a zone over a region to the root.
+"""Benchmark: the cost of replicating a changed report from a zone through a region to the root.
 
 `python -m tools.benchmarks.reports [NODES [PART...]]`. The parts:
 
-- `steady`: the nodes make 100 reports a second, each with new gauges and a change that goes upstream at once.
-- `burst`: they make ten each, as fast as the zone acknowledges them.
-- `control`: a policy of the zone changes twice a second while 100 reports a second flow. The time runs from before the
-  call until a watch at the root shows it.
+- `steady`: the nodes send 100 reports per second, each with new gauges and a change that goes upstream at once.
+- `burst`: each node sends ten reports, as fast as the zone acknowledges them.
+- `control`: a zone policy changes twice per second, under a load of 100 reports per second. Latency is measured from
+  the start of the call until a watch at the root shows the change.
 
-The CPU time of a controller counts until the root has all reports and the background work is done. What the controller
-uses when its nodes are idle is taken off. The bytes are all that the zone sends on its uplink meanwhile, with TLS and
-HTTP/2, without TCP.
+A controller's CPU time counts until the root has all reports and background work is done. Idle usage is subtracted.
+The byte count covers everything that the zone sends on its uplink, including TLS and HTTP/2 but not TCP overhead.
 """
 
 from __future__ import annotations
@@ -41,21 +40,21 @@ STEADY_PER_S = 100
 STEADY_REPORTS = 2
 BURST_REPORTS = 10
 
-#: Most reports of a burst that wait for their acknowledgement.
+#: The maximum number of unacknowledged reports in a burst.
 BURST_WINDOW = 500
 
-#: Mean seconds between two control events. They vary, so that they do not keep step with a timer of a controller.
+#: The mean interval between control events. Jitter keeps them from synchronizing with a controller's timer.
 CONTROL_PAUSE_S = 0.5
 
-#: Least seconds for which idle controllers are measured, and for which their background work must pause.
+#: The minimum durations of the idle measurement, and of the pause that marks the end of background work.
 IDLE_S = 10.0
 SETTLED_S = 2.5
 
-#: Share of a core below which a controller has finished the work of the set-up, with the heartbeats of its nodes.
+#: The CPU usage below which a controller has finished its setup work. It allows for node heartbeats.
 RESTING_CORES = 0.03
 RESTING_CORES_A_NODE = 0.0002
 
-#: Longest wait for reports and for background work, in seconds.
+#: The timeout for reports and background work.
 WAIT_S = 180.0
 
 ROOT, REGION, ZONE = DOMAINS = "global", "region", "zone"
@@ -69,7 +68,7 @@ Figures = dict[str, float]
 
 
 def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
-    """Returns the figures of the parts: microseconds of CPU time and bytes for each report, and milliseconds."""
+    """Returns each part's results: CPU microseconds and bytes per report, and latencies in milliseconds."""
     figures: Figures = {}
     with (
         create_deployment(PLANS) as deployment,
@@ -82,16 +81,16 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
         tree = _Tree(LinkedZone(deployment, ZONE, swarm), uplink, nodes)
         for part in parts:
             print_progress(f"reports: {part}; the processes are {tree.pids}")
-            found = {f"{part}_{name}": value for name, value in getattr(tree, part)().items()}
-            print_progress(f"reports: {found}")
-            figures |= found
+            part_figures = {f"{part}_{name}": value for name, value in getattr(tree, part)().items()}
+            print_progress(f"reports: {part_figures}")
+            figures |= part_figures
         tree.zone.check_reports(range(nodes), at=ROOT)
         figures |= {f"idle_{d}_cores": c for d, c in zip(DOMAINS, tree.idle_cores, strict=True)}
     return single_run("reports", next(iter(figures)), figures)
 
 
 class _Tree:
-    """The parts. Before them, each node has reported its inventory and its state."""
+    """The benchmark's parts, which start once every node has reported its inventory and state."""
 
     def __init__(self, zone: LinkedZone, uplink: LinkProxy, nodes: int) -> None:
         self.zone = zone
@@ -162,7 +161,7 @@ class _Tree:
         return figures | {"per_s": reports / arrived_s}
 
     def _wait_until_at_root(self) -> None:
-        """Asks the controllers only when the zone has all reports, because each question costs them CPU time."""
+        """Queries the controllers only after the zone has all reports, because each query costs them CPU time."""
         ordered = self._swarm.ordered_reports
         if not self._swarm.wait(lambda now: now.acknowledged_reports == ordered, WAIT_S):
             raise RuntimeError(f"not all reports are acknowledged: {self._swarm.counters()}")
@@ -174,7 +173,7 @@ class _Tree:
 
 
 def _note_versions(steps: Iterable[Any], seen_s: dict[str, float]) -> None:
-    """Notes when a watch first shows each version of a policy, until its channel is closed."""
+    """Records when a watch first shows each version of a policy, until its channel is closed."""
     with suppress(grpc.RpcError):
         for step in steps:
             if step.HasField("changed"):

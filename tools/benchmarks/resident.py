@@ -19,16 +19,16 @@ def peak_resident_mib(pid: int | str = "self") -> int:
 
 
 def _read_status_mib(pid: int | str, name: str) -> int:
-    found = re.search(rf"^{name}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
-    assert found
-    return int(found[1]) // 1024
+    match = re.search(rf"^{name}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
+    assert match
+    return int(match[1]) // 1024
 
 
 def written_bytes(pid: int) -> int:
     """Returns how many bytes a process has sent to the storage layer, which the kernel counts in whole pages."""
-    found = re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.M)
-    assert found
-    return int(found[1])
+    match = re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.M)
+    assert match
+    return int(match[1])
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
-"""Benchmark: how soon a controller answers again after it was killed, with a million events in its log.
+"""Benchmark: a killed controller's restart time, with a million events in its log.
 
-It is started from what it had stored beside the log, and from the log alone, as after the loss of that store.
+The controller is restarted both with its store, and from the log alone, as after the loss of the store.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from tools.lab.layout import DomainPlan, Setup
 
 DOMAIN = "global"
 
-#: Each has seven events.
+#: Each node has seven events.
 NODES = 143_000
 
 TARGET_S = 10.0
 
 
 def run() -> dict[str, Any]:
-    """Returns the seconds from the start of the process until it answers with all nodes."""
+    """Returns the seconds from process start until the controller lists all nodes."""
     plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
     with (
         tempfile.TemporaryDirectory(prefix="souverix-restart-") as path,
@@ -58,7 +58,7 @@ def _start(federation: LocalFederation) -> float:
 
 
 def _wait_until_stored(federation: LocalFederation) -> None:
-    """Waits until the store beside the log does not grow any more."""
+    """Waits until the store stops growing."""
     file, size = federation.data_dir(DOMAIN) / "store.sqlite-wal", -1
     while (now := file.stat().st_size if file.exists() else 0) != size:
         size = now

@@ -1,15 +1,14 @@
-"""Benchmark: what a rollout costs the controllers of a root, a region and its two zones.
+"""Benchmark: the cost of a rollout at the controllers of a root, a region and its two zones.
 
 `python -m tools.benchmarks.rollout_levels [NODES [PART...]]`. The nodes are real agents on simulated hosts. The root
-declares a configuration for all of them: first for a tenth, and for at most a fifth at a time. Each agent stores and
-reports it. The parts:
+rolls out a configuration to all of them. A tenth form the first wave, and at most a fifth update at a time. Each agent
+stores and reports the configuration. The parts:
 
-- `first`: the nodes have had no rollout.
-- `later`: one more rollout, after that one.
+- `first`: the nodes' first rollout.
+- `later`: a second rollout.
 
-The CPU time counts from the declaration until the root shows the rollout as completed, has all events, and the
-background work is done. What the controllers use when their nodes are idle is taken off, and is a figure of its own.
-Events are those of all four domains in all lanes.
+CPU time counts from the policy write until the root shows the rollout as completed, has all events, and background
+work is done. Idle usage is subtracted, and reported separately. The event count covers all lanes of all four domains.
 """
 
 from __future__ import annotations
@@ -51,21 +50,21 @@ SOAK = timedelta(seconds=2)
 IDLE_S = 10.0
 SETTLED_S = 2.5
 
-#: Share of a core below which a controller has finished the work of the set-up, with the heartbeats of its nodes.
+#: The CPU usage below which a controller has finished its setup work. It allows for node heartbeats.
 RESTING_CORES = 0.03
 RESTING_CORES_A_NODE = 0.0002
 
-#: Seconds between two questions to the root. Each costs it CPU time.
+#: The interval for polling the root. Each poll costs it CPU time.
 ASK_S = 1.0
 
-#: Longest time for each step, in seconds.
+#: The timeout for each step.
 LIMIT_S = 300.0
 
 Figures = dict[str, float]
 
 
 def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
-    """Returns for each part the milliseconds of CPU time and the events a node, and the seconds that it took."""
+    """Returns each part's CPU milliseconds per node, events per node, and duration in seconds."""
     figures: Figures = {}
     with create_deployment(PLANS) as deployment:
         deployment.start_all()
@@ -132,7 +131,7 @@ class _Tree:
         }
 
     def _register(self, zone: str, count: int) -> None:
-        """The ids are those that `start_simulated_agents` gives its nodes."""
+        """Registers nodes under the IDs that `start_simulated_agents` uses."""
         ids = [f"{zone}-n{number:0{len(str(count))}}" for number in range(1, count + 1)]
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
         for at in range(0, count, BATCH_ITEMS):

@@ -1,8 +1,8 @@
-"""Benchmark: by how much the memory of two controllers grows while their link breaks and their callers give up.
+"""Benchmark: the memory growth of two controllers under link failures and cancelled calls.
 
-A zone and the controller above it run for half an hour. Every second, the link is cut, stalled or restored, and callers
-give up: some before the answer, some in the middle of a stream. `python -m tools.benchmarks.soak 180` runs for three
-minutes.
+A zone and its parent run for half an hour. Every second, the link is partitioned, stalled or healed, and clients
+abandon calls, either before the response or in the middle of a stream. `python -m tools.benchmarks.soak 180` runs for
+three minutes.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ TOP, ZONE = "global", "zone"
 
 DURATION_S = 1800.0
 
-#: Share of the time after which memory may no longer grow: five minutes of half an hour.
+#: The warm-up, as a fraction of the run. Memory must not grow after it.
 SETTLED = 1 / 6
 
-#: Largest growth after that, in percent.
+#: The maximum growth after the warm-up.
 TARGET_PERCENT = 2.0
 
-#: Seconds between two states of the link.
+#: The interval between link state changes.
 STEP_S = 1.0
 
-#: Seconds after which callers give up, from before the controller has read the call to some answers of a stream.
+#: Client timeouts, which range from before the controller reads the call to several responses into a stream.
 PATIENCE_S = (0.0005, 0.002, 0.01, 0.2)
 
 
 def run(duration_s: float = DURATION_S) -> dict[str, Any]:
-    """Returns the memory at the end, and how much each controller has grown since the first sixth of the time."""
+    """Returns the final memory usage, and each controller's growth after the first sixth of the run."""
     plans = [DomainPlan(TOP, log="sqlite"), DomainPlan(ZONE, TOP, log="sqlite")]
     with (
         tempfile.TemporaryDirectory(prefix="souverix-soak-") as path,
@@ -68,7 +68,7 @@ def run(duration_s: float = DURATION_S) -> dict[str, Any]:
 
 
 def _samples(link: LinkProxy, federation: LocalFederation, duration_s: float) -> Iterator[tuple[int, int]]:
-    """Yields the resident bytes of both controllers after each round of states of the link."""
+    """Yields the resident bytes of both controllers after each cycle of link states."""
     states: list[Callable[[], None]] = [link.cut, link.heal, link.reset_connections, link.stall, link.heal]
     top, zone = (federation.processes[f"{domain}/r1"].pid for domain in (TOP, ZONE))
     end_s = time.monotonic() + duration_s
@@ -79,7 +79,7 @@ def _samples(link: LinkProxy, federation: LocalFederation, duration_s: float) ->
             for state in states:
                 state()
                 for client in (above, below):
-                    _give_up(client)
+                    _abandon_calls(client)
                 time.sleep(STEP_S)
             for client, domain in ((above, TOP), (below, ZONE)):
                 client.update_policy(domain, "soaked", str(number))
@@ -89,8 +89,8 @@ def _samples(link: LinkProxy, federation: LocalFederation, duration_s: float) ->
                 return
 
 
-def _give_up(client: Clients) -> None:
-    """Calls methods of all kinds, and gives up after some time or some answers."""
+def _abandon_calls(client: Clients) -> None:
+    """Calls methods of all kinds, and abandons each call after a timeout or a few responses."""
     stub = client.stub
     unary = [
         (stub.ListNodes, node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_FULL)),

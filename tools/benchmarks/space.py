@@ -1,12 +1,12 @@
-"""Benchmark: what the reports of a zone with 1,000 nodes leave in the logs of a year.
+"""Benchmark: the yearly log growth that the reports of a 1,000-node zone cause.
 
-Real agents look at their hosts every 30 seconds, and a real zone and region store what they report. The agents' date
-runs faster: a day of some nodes takes a minute. It ends earlier if there are enough reports to know their size. Each
-look waits until its report is acknowledged. So each report has a commit of its own, as with 33 reports a second that
-are spread evenly. On average, a node has something new every four hours: a measured value of a component.
+Real agents inspect their hosts every 30 seconds, and a real zone and region store their reports. The agents' clock is
+accelerated, so that one day for a sample of nodes takes a minute. The run ends early once there are enough reports to
+determine their size. Each inspection waits for its report's acknowledgement, so each report has its own commit, as it
+would at a steady 33 reports per second. On average, a node has a new component measurement every four hours.
 
-The bytes are those of the commits in etcd, keys and values, before compression and without etcd's own files. Processor
-and disk do not affect them, so there is one run. The baseline is a plain etcd in which each look puts a key of its own.
+The result counts the keys and values of the commits in etcd, before compression and without etcd's own overhead. It
+does not depend on CPU or disk speed, so one run is enough. The baseline is a plain etcd with one key per inspection.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tools.lab.waiting import until
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 
-#: The zone that the result is about. A part of it is simulated, for a day, or until there are so many reports.
+#: The size of the modeled zone. A sample of its nodes is simulated, for a day or up to a report limit.
 NODES = 1_000
 SIMULATED_NODES = 5
 SIMULATED_S = 86_400
@@ -58,7 +58,7 @@ CHANGE_S = 4 * 3600
 #: Real seconds until a report is acknowledged, or has reached the region.
 TIMEOUT_S = 60.0
 
-#: An hour of the agents' date, in real seconds.
+#: One hour of the agents' clock, in real seconds.
 GAUGE_INTERVAL_S = 2.5
 
 #: Keys read at a time.
@@ -66,7 +66,7 @@ PAGE = 500
 
 
 class SimulatedDate:
-    """The date of all simulated nodes. It ends at the present, because the future would be a wrong clock."""
+    """The simulated nodes' wall clock. It ends at the present, because a future time would count as clock skew."""
 
     def __init__(self) -> None:
         self.now_us = time.time_ns() // 1000 - SIMULATED_S * US_PER_S
@@ -112,7 +112,7 @@ class Node(SyntheticHost):
 
 
 def run() -> dict[str, Any]:
-    """Returns the gigabytes that a year leaves in the zone's log. The report also has those of the region."""
+    """Returns the report: the yearly growth of the zone's log in gigabytes, and that of the region's."""
     plans = [DomainPlan(REGION, kind="region", level="regional"), DomainPlan(ZONE, parent=REGION)]
     with (
         tempfile.TemporaryDirectory(prefix="souverix-space-") as path,
@@ -135,17 +135,17 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
     ):
         stubs = {ZONE: Stub(zone), REGION: Stub(region)}
         await until(lambda: _are_active(stubs[REGION], nodes), "the nodes are active")
-        begin, reports = [await _end(stub) for stub in stubs.values()], _numbered(database)
+        begin, reports = [await _end(stub) for stub in stubs.values()], _count_reports(database)
         changes = sum(node.sessions for node in nodes)
         for node in nodes:
             node.found.clear()
-        lasted_s = await _live_a_day(nodes, date, database, reports + ENOUGH_REPORTS)
+        lasted_s = await _simulate_day(nodes, date, database, reports + ENOUGH_REPORTS)
         for node in nodes:
             node.sessions += 1
             node.agent.report()
-        await until(lambda: _knows_the_last(stubs[REGION], nodes), "the region knows all reports")
+        await until(lambda: _has_latest_reports(stubs[REGION], nodes), "the region knows all reports")
         end = [await _end(stub) for stub in stubs.values()]
-        reports = _numbered(database) - reports
+        reports = _count_reports(database) - reports
         changes = sum(node.sessions for node in nodes) - changes
     sizes = [
         await _log_bytes(federation, domain, *between)
@@ -182,15 +182,15 @@ async def _running(nodes: Sequence[Node]) -> AsyncIterator[None]:
         await asyncio.gather(*running)
 
 
-async def _live_a_day(nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int) -> int:
+async def _simulate_day(nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int) -> int:
     """Simulates a day, or stops early at report number `most`. Returns the simulated seconds."""
     for number in range(SIMULATED_S // LOOK_S):
-        if _numbered(database) >= most:
+        if _count_reports(database) >= most:
             return number * LOOK_S
         for node in nodes:
             date.now_us += LOOK_S * US_PER_S // len(nodes)
             node.look()
-            # The links of all agents need the event loop, too.
+            # Yields to the agents' links.
             await asyncio.sleep(0)
             end_s = time.monotonic() + TIMEOUT_S
             while database.query_int("SELECT COUNT(*) FROM report"):
@@ -201,19 +201,19 @@ async def _live_a_day(nodes: Sequence[Node], date: SimulatedDate, database: Data
 
 
 async def _are_active(region: Stub, nodes: Sequence[Node]) -> bool:
-    phases = [found.lifecycle.phase for found in await _listed(region)]
+    phases = [node.lifecycle.phase for node in await _listed(region)]
     return phases == [lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE] * len(nodes)
 
 
-async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
-    sessions = {found.id: found.actual_state.components[0].values["sessions"] for found in await _listed(region)}
+async def _has_latest_reports(region: Stub, nodes: Sequence[Node]) -> bool:
+    sessions = {twin.id: twin.actual_state.components[0].values["sessions"] for twin in await _listed(region)}
     return sessions == {node.name: str(node.sessions) for node in nodes}
 
 
 async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
     request = node_pb2.ListNodesRequest(domain=ZONE, include_subtree=True, view=node_pb2.NODE_VIEW_FULL)
-    found: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
-    return found
+    nodes: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
+    return nodes
 
 
 async def _end(stub: Stub) -> int:
@@ -221,13 +221,13 @@ async def _end(stub: Stub) -> int:
     return int((await stub.GetStatus(controller_pb2.GetStatusRequest())).next_offset)
 
 
-def _numbered(database: Database) -> int:
+def _count_reports(database: Database) -> int:
     """Returns how many reports were sent so far."""
     return database.query_int("SELECT SUM(numbered) FROM node")
 
 
 async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: int) -> int:
-    """Returns the size of the commits from one offset up to another, which is not included."""
+    """Returns the size of the commits in a half-open offset range."""
     layout = KeyLayout(federation.log_prefix(domain))
     first, last = layout.commit_key(begin), layout.commit_key(end)
     return await _stored_bytes(federation.etcd_endpoint(domain), first, last, end - begin)
@@ -235,12 +235,12 @@ async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: 
 
 async def _stored_bytes(endpoint: str, first: bytes, end: bytes, count: int) -> int:
     """Returns the size of `count` keys with their values. Raises `RuntimeError` if there are more or fewer."""
-    size = found = 0
+    size = key_count = 0
     async with Etcd(EtcdAccess([endpoint])) as etcd:
         while page := (await etcd.range(first, end, limit=PAGE)).kvs:
             size += sum(len(entry.key) + len(entry.value) for entry in page)
-            found += len(page)
+            key_count += len(page)
             first = page[-1].key + b"\0"
-    if found != count:
-        raise RuntimeError(f"{endpoint} holds {found} of {count} keys")
+    if key_count != count:
+        raise RuntimeError(f"{endpoint} holds {key_count} of {count} keys")
     return size

@@ -1,5 +1,6 @@
-"""Benchmark: the regular search for nodes whose connectivity mode must change. The baseline is the same search in
-plain SQLite.
+"""Benchmark: the periodic sweep for nodes whose connectivity mode must change.
+
+The baseline is the same query in plain SQLite.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Links:
         return node, int(mode), seen_s, -_LIMITS.autonomous_after_s, interval_s
 
     def sweep_s(self) -> float:
-        """Returns the seconds of one search that finds nothing."""
+        """Returns the duration of a sweep that finds nothing."""
         began_s = time.perf_counter()
         due = [change for part in self._table.sweep(1.0) for change in part]
         taken_s = time.perf_counter() - began_s
@@ -54,7 +55,7 @@ class Links:
         return taken_s
 
     def plain_s(self) -> float:
-        """Returns the seconds of the same search in SQLite."""
+        """Returns the duration of the same query in SQLite."""
         began_s = time.perf_counter()
         [(due,)] = self._plain.execute(_DUE, {"now": 1.0})
         taken_s = time.perf_counter() - began_s

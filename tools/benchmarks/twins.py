@@ -1,9 +1,9 @@
-"""Benchmark: one controller with a large fleet: memory, disk, start time, and the time of every kind of query.
+"""Benchmark: one controller with a large fleet: memory, disk, start time, and query latencies.
 
-`python -m benchmarks twins` uses 100,000 nodes, `python -m tools.benchmarks.twins 1000000` any number. The log is
+`python -m tools.benchmarks twins` uses 100,000 nodes, `python -m tools.benchmarks.twins 1000000` any number. The log is
 written first (`fleet_log`). The controller starts once with only the log, and a second time with its store. The queries
 (`queries`) begin while the controller is still reading all nodes, which takes half an hour for a million. The baseline
-is hand-written SQL on the same rows in SQLite (`plain_fleet`). Each result is printed with its target. The line of JSON
+is hand-written SQL on the same rows in SQLite (`plain_fleet`). Each result is printed with its target. The JSON report
 has all of them.
 """
 
@@ -52,7 +52,7 @@ REPLICA = f"{DOMAIN}/r1"
 
 
 def run(nodes: int = NODES) -> dict[str, Any]:
-    """Returns the 99th percentile of reading one node, in milliseconds. `rows` has all results with their targets."""
+    """Returns the report, whose value is the p99 latency of a node read. `rows` has all results and targets."""
     with tempfile.TemporaryDirectory(prefix="souverix-twins-") as path:
         directory = Path(path)
         plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
@@ -89,7 +89,7 @@ class _Twins:
                 self._measure_queries(detail, page, overview, stub, number)
             self._further["policy_change_s"] = rounded(self._change_policy(channel))
         memory = self._memory_mib()
-        disk = self._bytes_a_twin("store.sqlite")
+        disk = self._bytes_per_twin("store.sqlite")
         self._federation.processes[REPLICA].stop()
         rows = [
             Measure("resident memory", "MiB", 2048, [memory["VmRSS"]]),
@@ -112,7 +112,7 @@ class _Twins:
             detail.runs,
             {"plain SQLite in the same process": detail.plain},
             peak_resident_mib=memory["VmHWM"],
-            log_bytes_a_twin=self._bytes_a_twin("log.sqlite"),
+            log_bytes_a_twin=self._bytes_per_twin("log.sqlite"),
             rows=[row.row() for row in rows],
             **self._further,
         )
@@ -130,7 +130,7 @@ class _Twins:
         print_progress(f"twins: a log of {events:,} events made in {time.perf_counter() - began_s:.0f} s")
 
     def _replay(self) -> None:
-        """The first start, with only the log. At the same time, the records are written into plain SQLite."""
+        """Starts the controller from the log alone, and meanwhile writes the records to plain SQLite."""
         began_s = time.perf_counter()
         self._federation.start_controller(DOMAIN)
         self._plain.take_records(fleet(self._nodes, self._now_s))
@@ -143,7 +143,7 @@ class _Twins:
         self._federation.processes[REPLICA].stop()
 
     def _start_cold(self) -> float:
-        """The second start, with the store. Returns the seconds until an overview and a page are complete."""
+        """Restarts the controller with its store. Returns the seconds until an overview and a page are complete."""
         began_s = time.perf_counter()
         self._federation.start_controller(DOMAIN)
         self._federation.wait_for_leader(DOMAIN, START_TIMEOUT_S)
@@ -226,9 +226,7 @@ class _Twins:
         return measure
 
     def _change_policy(self, channel: grpc.Channel) -> float:
-        """Declares a policy at the root that applies to every node. Returns the seconds until all nodes are compared
-        again.
-        """
+        """Creates a root policy for every node. Returns the seconds until all nodes' drift is recomputed."""
         began_s = time.perf_counter()
         spec = policy_pb2.PolicySpec(version="v1", enforced=True)
         spec.components["gateway"].target_version = "1.5.9"
@@ -244,7 +242,7 @@ class _Twins:
         text = Path(f"/proc/{pid}/status").read_text()
         return {name: round(int(kib) / 1024) for name, kib in re.findall(r"^(VmRSS|VmHWM):\s+(\d+) kB", text, re.M)}
 
-    def _bytes_a_twin(self, name: str) -> int:
+    def _bytes_per_twin(self, name: str) -> int:
         files = self._federation.data_dir(DOMAIN).glob(f"{name}*")
         return round(sum(path.stat().st_size for path in files) / self._nodes)
 

@@ -1,8 +1,8 @@
-"""Benchmark: the cost of mutual TLS and roles. It measures `catchup` with them, and without them as the baseline.
+"""Benchmark: the cost of mTLS and RBAC. It measures `catchup` with them, and without them as the baseline.
 
 Two federations run at the same time, each with its own log. One uses mutual TLS, checks certificates and revocations,
-and enforces roles. The other does not. Both verify chains, signatures, keys and grants, which cannot be switched off.
-Runs alternate.
+and enforces RBAC. The other does not. Both verify chains, signatures, keys and grants, which cannot be disabled. Runs
+alternate.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from tools.lab.layout import Setup
 
 
 def run() -> dict[str, Any]:
-    """Returns events per second with certificates and roles. The baseline is without them."""
+    """Returns events per second with mTLS and RBAC. The baseline is without them."""
     verified: list[CatchUp] = []
     plain: list[CatchUp] = []
     with tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path, ExitStack() as stack:
         one = BenchmarkFederation(Path(path) / "verified", plans("manual"), setup=Setup.OFFLINE_CA)
         other = BenchmarkFederation(Path(path) / "plain", plans("manual"), setup=Setup.PLAINTEXT)
-        made = [(federation, _made(stack.enter_context(federation))) for federation in (one, other)]
+        prepared = [(federation, _prepare_zone(stack.enter_context(federation))) for federation in (one, other)]
         for _ in range(RUNS):
-            for (federation, written), runs in zip(made, (verified, plain), strict=True):
+            for (federation, written), runs in zip(prepared, (verified, plain), strict=True):
                 runs.append(catch_up(federation, written))
             print_progress(f"verified-catchup: {verified[-1][0]:,.0f} events/s, plaintext {plain[-1][0]:,.0f}")
     return build_report(
@@ -45,7 +45,7 @@ def run() -> dict[str, Any]:
     )
 
 
-def _made(federation: LocalFederation) -> ZoneLogWriter:
+def _prepare_zone(federation: LocalFederation) -> ZoneLogWriter:
     """Creates a disconnected zone with its log."""
     written = prepare_partitioned_zone(federation, EVENTS)
     start_zone(federation)

@@ -44,7 +44,7 @@ class Record(NamedTuple):
 
 
 def records(count: int, seed: int = 1) -> Iterator[Record]:
-    """Yields `count` records. Each makes an event of about 380 bytes. Equal seeds give equal records."""
+    """Yields `count` records, determined by the seed. Each produces an event of about 380 bytes."""
     rng = random.Random(seed)
     for number in range(count):
         aspect = MIX[number % len(MIX)]
@@ -85,7 +85,7 @@ def _hash(rng: random.Random) -> str:
 
 
 def actual_state(rng: random.Random, number: int) -> node_pb2.ActualState:
-    """Returns the report of a node, for a number in the run."""
+    """Returns the node report with the given index in the run."""
     body = node_pb2.ActualState(
         policy=f"p{rng.randrange(POLICIES)}",
         policy_version=f"policy-v{rng.randrange(9)}.{rng.randrange(9)}",
@@ -112,7 +112,7 @@ def actual_state(rng: random.Random, number: int) -> node_pb2.ActualState:
 
 
 def declared_state(rng: random.Random) -> node_pb2.DesiredState:
-    """Returns the declaration of an operator."""
+    """Returns an operator's desired state."""
     body = node_pb2.DesiredState(
         policy=f"p{rng.randrange(POLICIES)}",
         components={"gateway": node_pb2.ComponentSpec(target_version=f"2.{rng.randrange(10)}.{rng.randrange(30)}")},

@@ -40,9 +40,9 @@ def run() -> dict[str, Any]:
             ids = node_ids(NODES)
             uvloop.run(create_nodes(federation.address(_DOMAIN), ids))
             for number in range(RUNS):
-                made = _requests(number, ids)
-                answered = uvloop.run(call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, made, IN_FLIGHT))
-                rates.append(len(made) / answered.took_s)
+                run_requests = _requests(number, ids)
+                answered = uvloop.run(call_all(federation.address(_DOMAIN), SET_DESIRED_STATE, run_requests, IN_FLIGHT))
+                rates.append(len(run_requests) / answered.took_s)
                 puts.append(uvloop.run(put_rate(bare.endpoint("bare"), values(PUTS), IN_FLIGHT)))
                 print_progress(f"writes: {rates[-1]:,.0f} writes/s, raw puts {puts[-1]:,.0f}")
     return build_report("writes", "writes/s", rates, {f"raw etcd puts, {IN_FLIGHT} in flight": puts}, callers=IN_FLIGHT)

@@ -1,16 +1,17 @@
-"""Benchmark: the nodes of a full zone return all at once, and then stay idle.
+"""Benchmark: all nodes of a full zone reconnect at once, and then stay idle.
 
 `python -m tools.benchmarks.zone [NODES [PART...]]`. The parts:
 
-- `reports`: all nodes but a fiftieth lose their links, make seven reports each, and dial at the same moment.
-- `kill`: the only replica that runs is killed, and started again at once.
+- `reports`: 98% of the nodes disconnect, buffer seven reports each, and redial simultaneously.
+- `kill`: the only running replica is killed, and restarted immediately.
 - `failover`: the leader is killed, and a standby takes over.
 - `idle`: the nodes send only heartbeats.
 
-One zone grows during a run of all parts: a tenth of the nodes return, a fifth is idle, and then all do both. Chosen
-parts run only with all nodes. Each figure has the number of nodes in its name. A return ends when the nodes and the
-controller's list agree that all are LIVE. It is given up when they fall behind (`linked_zone`): then `live` is less
-than the number of nodes.
+A run of all parts grows one zone. It measures reconnects with a tenth of the nodes, idle usage with a fifth, and then
+both with all nodes. Explicitly selected parts run only with all nodes. Each figure's name includes the node count.
+
+A reconnect is complete when the nodes and the controller agree that all are LIVE. If the nodes connect too slowly (see
+`linked_zone`), the measurement is abandoned, and `live` is less than the node count.
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ NODES = 10_000
 RETURNS = ("reports", "kill", "failover")
 PARTS = (*RETURNS, "idle")
 
-#: Reports in each backlog: one every five minutes for half an hour, and one at the return.
+#: Reports in each backlog: one every five minutes for half an hour, and one on reconnecting.
 REPORTS = 7
 
-#: One of so many nodes keeps its link while the others return with reports.
+#: One in this many nodes stays connected while the others reconnect with backlogs.
 STAYING_ONE_IN = 50
 
 #: Seconds before each part, in which links become steady and the controller finishes its background work.
 REST_S = 6.0
 
-#: Least seconds for which idle links are measured. It is rounded up to whole intervals of heartbeats.
+#: The minimum duration of the idle measurement, which is rounded up to whole heartbeat intervals.
 IDLE_S = 10.0
 
-#: Seconds in which nodes notice that their connection is closed, or a standby reads the log.
+#: The timeout for nodes to detect a closed connection, or for a standby to read the log.
 WAIT_S = 120.0
 
 DOMAIN = "global"
@@ -72,14 +73,14 @@ def run(nodes: int = NODES, parts: Sequence[str] = PARTS) -> dict[str, Any]:
             for part in chosen:
                 time.sleep(REST_S)
                 print_progress(f"zone: {part} with {size} nodes; the leader is process {zone.leader.pid}")
-                found = {f"{part}_{size}_{k}": v for k, v in getattr(zone, part)().items()}
-                print_progress(f"zone: {found}")
-                figures |= found
+                part_figures = {f"{part}_{size}_{k}": v for k, v in getattr(zone, part)().items()}
+                print_progress(f"zone: {part_figures}")
+                figures |= part_figures
     return single_run("zone", next(iter(figures)), figures)
 
 
 class _Zone:
-    """The parts. Between them, one replica runs, and the nodes know only its address."""
+    """The benchmark's parts. Between parts, only one replica runs, and the nodes know only its address."""
 
     def __init__(self, deployment: Deployment, swarm: Swarm) -> None:
         self._deployment = deployment
@@ -102,7 +103,7 @@ class _Zone:
         swarm.report_states(away, REPORTS * len(away))
         swarm.wait(lambda now: now.reports == swarm.ordered_reports, WAIT_S)
         time.sleep(REST_S)
-        figures = self._measure_return(time.monotonic(), self._leaderships(), starting=away)
+        figures = self._measure_reconnect(time.monotonic(), self._count_leadership_terms(), starting=away)
         if figures["live"] == swarm.size:
             self.linked.check_reports(away)
         return {"nodes_per_s": max(0, figures["live"] - staying) / figures["s"], **figures}
@@ -110,7 +111,7 @@ class _Zone:
     def kill(self) -> Figures:
         began_s, leaderships = self._kill_leader()
         self._deployment.start_controller(DOMAIN, self.linked.leader)
-        return self._measure_return(began_s, leaderships + 1)
+        return self._measure_reconnect(began_s, leaderships + 1)
 
     def failover(self) -> Figures:
         deployment, standby = self._deployment, 3 - self.linked.leader
@@ -121,7 +122,7 @@ class _Zone:
         time.sleep(REST_S)
         began_s, leaderships = self._kill_leader()
         self.linked.leader = standby
-        figures = self._measure_return(began_s, leaderships + 1)
+        figures = self._measure_reconnect(began_s, leaderships + 1)
         self._swarm.point_at(deployment.address(DOMAIN, standby))
         return figures
 
@@ -139,13 +140,13 @@ class _Zone:
         }
 
     def _kill_leader(self) -> tuple[float, int]:
-        """Returns the time of the kill, and the number of leaderships until then."""
+        """Returns the time of the kill, and the number of leadership terms until then."""
         began_s = time.monotonic()
         self.leader.kill()
         self._swarm.wait(lambda now: not now.live, WAIT_S)
-        return began_s, self._leaderships()
+        return began_s, self._count_leadership_terms()
 
-    def _measure_return(self, began_s: float, expected_leaderships: int, starting: range = range(0)) -> Figures:
+    def _measure_reconnect(self, began_s: float, expected_leaderships: int, starting: range = range(0)) -> Figures:
         before, before_cpu_s = self._swarm.counters(), cpu_s(self.leader)
         self._swarm.start(starting)
         is_linked = self.linked.wait_until_linked(began_s)
@@ -153,7 +154,7 @@ class _Zone:
         is_shown = is_linked and self.linked.wait_until_shown_live(began_s)
         after = self._swarm.counters()
         live = self.linked.shown_live() if is_linked and not is_shown else after.live
-        if live and self._leaderships() < max(1, expected_leaderships):
+        if live and self._count_leadership_terms() < max(1, expected_leaderships):
             raise RuntimeError(f"the controller no longer logs {_ACQUIRED!r}")
         return {
             "s": time.monotonic() - began_s,
@@ -162,15 +163,15 @@ class _Zone:
             "cpu_s": cpu_s(self.leader) - before_cpu_s,
             "dials": after.dials - before.dials,
             "lost_links": after.lost_links - before.lost_links,
-            "lost_leaderships": max(0, self._leaderships() - expected_leaderships),
+            "lost_leaderships": max(0, self._count_leadership_terms() - expected_leaderships),
         }
 
-    def _leaderships(self) -> int:
+    def _count_leadership_terms(self) -> int:
         logs = self._deployment.directory.glob(f"{DOMAIN}-r*.log")
         return sum(log.read_text().count(_ACQUIRED) for log in logs)
 
     def _applied_offset(self, replica: int) -> int:
-        """0 if the replica does not answer."""
+        """Returns the replica's applied offset, or 0 if it does not respond."""
         status = self._deployment.status(DOMAIN, replica)
         return status.applied_offset if status else 0
 

@@ -49,9 +49,7 @@ class ZoneLogWriter:
         self._clock = HybridClock(state.clock)
 
     def commits(self, made: Iterator[Record]) -> Iterator[tuple[int, bytes]]:
-        """Yields commits with the records, in alternating sections of small and large commits: (offset, stored
-        form).
-        """
+        """Yields (offset, serialized commit) for the records, alternating between series of small and large commits."""
         while single := list(islice(made, SECTION_EVENTS)):
             for record in single:
                 yield self._commit([record])

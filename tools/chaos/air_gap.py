@@ -60,8 +60,8 @@ class AirGap:
     def deliver(self, bundle: Bundle) -> None:
         """Repeats an import until it succeeds, and records the policies that the recipient still lacks."""
         self._retry(lambda: self._import(bundle, timeout_s=60))
-        held = self._retry(lambda: list_policies(self._cluster, bundle.recipient, {ROOT, REGION, SITE}))
-        self._history.record(Imported(bundle.recipient, tuple(sorted({*bundle.policies} - {*held}))))
+        policies = self._retry(lambda: list_policies(self._cluster, bundle.recipient, {ROOT, REGION, SITE}))
+        self._history.record(Imported(bundle.recipient, tuple(sorted({*bundle.policies} - {*policies}))))
 
     def _import(self, bundle: Bundle, timeout_s: int) -> None:
         self._cluster.ctl(bundle.recipient, "bundle", "import", "--yes", *bundle.files, timeout_s=timeout_s)

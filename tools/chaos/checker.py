@@ -27,10 +27,10 @@ from tools.chaos.history import (
 )
 from tools.chaos.schedule import DOMAINS, ETCD_MEMBERS, REGION, SITE
 
-#: The least number of acknowledged policies, and of executed commands, for each client that sends them.
+#: The minimum number of acknowledged policies, and of executed commands, for each client that sends them.
 MIN_POLICIES = 10
 MIN_COMMANDS = 3
-#: The least number of certificate renewals for each replica and node.
+#: The minimum number of certificate renewals for each replica and node.
 MIN_RENEWALS = 3
 
 #: These attention items report past events, and by design stay open for longer than a run.
@@ -41,9 +41,9 @@ def lost_writes(events: Sequence[Event]) -> Iterator[str]:
     """Every acknowledged write, and every write that survived the restore elsewhere, is on every replica."""
     required = _keys(events, Outcome.ACKNOWLEDGED) - _unprotected(events)
     required.update(key for restore in select(events, Restored) for key in restore.surviving)
-    held = {snapshot.replica: snapshot.keys for snapshot in select(events, Snapshot)}
+    keys_by_replica = {snapshot.replica: snapshot.keys for snapshot in select(events, Snapshot)}
     for key in sorted(required):
-        if missing := [replica for replica, keys in held.items() if key not in keys]:
+        if missing := [replica for replica, keys in keys_by_replica.items() if key not in keys]:
             yield f"{key} is missing on {', '.join(missing)}"
 
 

@@ -64,9 +64,9 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
 
     sessions = [[Step(command)] for command in suggestions]
     for page in PAGES:
-        found = sessions_in((PROJECT / page).read_text())
-        assert found, f"{page} has no console blocks"
-        sessions += found
+        page_sessions = sessions_in((PROJECT / page).read_text())
+        assert page_sessions, f"{page} has no console blocks"
+        sessions += page_sessions
 
     variables = demo.federation.directory / "variables.sh"
     variables.touch()
@@ -102,8 +102,8 @@ def _check_sample_data(demo: Demo) -> None:
     assert all(heat_map.get(plan.domain) for plan in TREE), f"the heat map has gaps: {heat_map}"
 
     for domain in (ROOT, ZONE, ISLAND):
-        found = ctl(f"--context {domain} get vulnerabilities")
-        assert re.search(rf"{ADVISORY} +HIGH +AFFECTED", found), f"no advisory at {domain}: {found}"
+        vulnerabilities = ctl(f"--context {domain} get vulnerabilities")
+        assert re.search(rf"{ADVISORY} +HIGH +AFFECTED", vulnerabilities), f"no advisory at {domain}: {vulnerabilities}"
 
     status = ctl(f"rollout status {ROLLOUT}")
     assert re.search(rf"{ZONE}-n\d+ .* SOAKING", status), f"no node has been updated: {status}"

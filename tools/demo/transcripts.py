@@ -42,7 +42,7 @@ def sessions_in(markdown: str) -> list[list[Step]]:
     """Returns the steps of each `console` block. A command starts with "$ ", and a backslash continues it."""
     step = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
     blocks = re.findall(r"^```console\n(.*?)^```", markdown, re.DOTALL | re.MULTILINE)
-    return [[Step(command, shown.strip()) for command, shown in step.findall(block)] for block in blocks]
+    return [[Step(command, output.strip()) for command, output in step.findall(block)] for block in blocks]
 
 
 def _normalized(text: str) -> list[str]:

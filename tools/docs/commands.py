@@ -23,7 +23,7 @@ PROGRAMS: dict[str, click.Command] = {
     "souverix-fleetsim": souverix.fleetsim.main.main,
 }
 
-#: Columns of the help.
+#: The width of help output.
 WIDTH = 96
 
 

@@ -1,1 +1,1 @@
-"""A federation of real processes on one machine, with bad links on demand. Tests, benchmarks and the demo use it."""
+"""A local federation of real processes with network fault injection, for tests, benchmarks and the demo."""

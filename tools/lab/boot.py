@@ -87,13 +87,13 @@ def efi_start_event(name: str, image: bytes = b"") -> Event:
 
 
 def secure_boot_event(*, is_on: bool) -> Event:
-    """Returns the event of the variable SecureBoot."""
+    """Returns the event for the SecureBoot variable."""
     data = variable_data(GLOBAL_VARIABLE, "SecureBoot", bytes([is_on]))
     return event(7, EV_EFI_VARIABLE_DRIVER_CONFIG, data)
 
 
 def boot_events(kernel: str = KERNEL, *, secure_boot: bool = True, directory: Path | None = None) -> list[Event]:
-    """Returns the events of a boot of Linux, with the programs in a directory, or with synthetic ones."""
+    """Returns the events of a Linux boot, using the EFI programs in a directory or synthetic ones."""
     names = (*LOADERS, kernel)
     images = [(directory / name).read_bytes() if directory else efi_image(name) for name in names]
     shim, grub, linux = map(efi_start_event, names, images)
@@ -127,7 +127,7 @@ def encode_boot_log(events: Iterable[Event]) -> bytes:
 
 
 def boot(tpm: Path, log_file: Path, events: Sequence[Event]) -> None:
-    """Resets the swtpm at a socket as a power cut does, measures the events, and writes their log.
+    """Power-cycles the swtpm at a socket, measures the events, and writes their log.
 
     Other users of the TPM wait meanwhile. Raises TpmError and OSError.
     """

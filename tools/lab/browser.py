@@ -1,4 +1,4 @@
-"""Debian's Chromium, for tests and pictures of the console."""
+"""Debian's Chromium, for tests and screenshots of the console."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _QUIET = ("--disable-background-networking", "--disable-component-update", "--di
 
 @contextmanager
 def chromium(program: str = "chromium") -> Iterator[Browser]:
-    """Runs the browser without a window."""
+    """Runs a headless browser."""
     with sync_playwright() as playwright:
         # As root, Chromium does not start with its sandbox.
         browser = playwright.chromium.launch(

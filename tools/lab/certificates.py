@@ -39,7 +39,7 @@ class LocalCertificates:
         made_at = datetime.now(UTC) - AGE
         self.root = root or new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
         self._authorities: dict[str, IssuingCa] = {}
-        for authority in _founded(self.root, domains, made_at).values():
+        for authority in _create_cas(self.root, domains, made_at).values():
             self.add(authority)
 
     def add(self, authority: IssuingCa) -> None:
@@ -98,7 +98,7 @@ class LocalCertificates:
         return directory
 
     def client_tls(self, domain: str, user: str = "operator", of: str = "") -> ClientTls:
-        """TLS settings of a user for the controller of a domain.
+        """Returns a user's TLS settings for a domain's controller.
 
         The user belongs to domain `of`, by default the same one.
         """
@@ -106,11 +106,11 @@ class LocalCertificates:
         return ClientTls.from_credentials(TrustFiles.in_directory(directory).read(), self.server_name(domain))
 
     def server_name(self, domain: str) -> str:
-        """The DNS name that the controller of a domain proves."""
+        """Returns the DNS name in the certificate of a domain's controller."""
         return get_domain_dns_name(self._authorities[domain].path, TRUST_DOMAIN)
 
 
-def _founded(root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, IssuingCa]:
+def _create_cas(root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime) -> dict[str, IssuingCa]:
     """Creates a CA for each domain."""
     authorities: dict[str, IssuingCa] = {}
     for domain, parent in domains:

@@ -1,4 +1,4 @@
-"""Plain channels to one known listener, for tests and tools. They connect on demand, and again after a restart."""
+"""Plain channels to one known listener, for tests and tools. They connect lazily, and reconnect after a restart."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from souverix.dial.dialer import Dialer, Unreachable, run_blocking
 from souverix.trust.certificates import parse_der
 from souverix.trust.channels import ClientTls
 
-#: Time limit for fetching a certificate, in seconds.
+#: The timeout for fetching a certificate.
 PROBE_TIMEOUT_S = 5.0
 
 

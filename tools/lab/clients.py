@@ -65,17 +65,17 @@ class Clients:
         """Returns a policy as this controller knows it, or None."""
         request = policy_pb2.GetPolicyRequest(name=f"domains/{domain}/policies/{policy}")
         try:
-            found: policy_pb2.Policy = self.stub.GetPolicy(request, timeout=DEADLINE_S).policy
+            resource: policy_pb2.Policy = self.stub.GetPolicy(request, timeout=DEADLINE_S).policy
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.NOT_FOUND:
                 return None
             raise
-        return found
+        return resource
 
     def policy_version(self, domain: str, policy: str) -> str:
         """Returns the version label of the winning value, or an empty string if the policy is not known."""
-        found = self.policy(domain, policy)
-        return found.spec.version if found is not None else ""
+        resource = self.policy(domain, policy)
+        return resource.spec.version if resource is not None else ""
 
     def wait_for_policy(self, domain: str, policy: str, version: str) -> None:
         """Waits until the winning value of a policy has this version label here."""

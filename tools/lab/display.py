@@ -1,6 +1,6 @@
-"""The output of the demo and the tour: steps, facts, tables, and what it waits for.
+"""Terminal output for the demo and the tour: steps, events, tables and progress.
 
-On a terminal the output is live; elsewhere it has plain lines.
+Progress updates in place on a terminal, and is printed as plain lines elsewhere.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-#: Least time between two lines about the same wait, if there is no terminal.
+#: The minimum interval between progress lines when there is no terminal.
 PLAIN_INTERVAL_S = 1.0
 
 #: Width of lines if there is no terminal.
@@ -59,7 +59,7 @@ class Display:
         self._console.print(Text(INDENT + text, style="green"), soft_wrap=True)
 
     def happened(self, text: str, took_s: float | None = None) -> None:
-        """Prints something that was done or has happened, and how long it took."""
+        """Prints a completed action or event, with its duration."""
         self._marked("✓", "bold green", text, took_s)
 
     def failed(self, text: str) -> None:
@@ -117,7 +117,7 @@ class LiveLine:
         return time.monotonic() - self._began_s
 
     def show(self, seen: str, share: float | None = None) -> None:
-        """Shows the present state, and the completed fraction (0 to 1)."""
+        """Shows the current state, and the completed fraction (0 to 1)."""
         if self._live is not None:
             text = Text(f"{seen}  ")
             if share is not None:

@@ -43,7 +43,7 @@ from tools.lab.layout import OPERATOR, DomainPlan, LocalLayout, Setup
 from tools.lab.processes import RunningProcess, allocator_environment, find_program, start_process
 from tools.lab.waiting import DEADLINE_S
 
-#: Longest wait until a process is ready. A start takes about a second, and five times that on a loaded machine.
+#: The startup timeout. A start takes about a second, and five times that on a loaded machine.
 START_TIMEOUT_S = 60.0
 
 
@@ -239,7 +239,7 @@ class LocalFederation(LocalLayout):
                     self.wait_for_authority(plan.domain, replica=replica)
 
     def start_etcd(self, domain: str) -> RunningProcess | None:
-        """Starts a domain's etcd. Returns None if the domain does not use one, or others start it."""
+        """Starts a domain's etcd. Returns None if the domain does not use one, or it is managed externally."""
         if self.plan(domain).log != "etcd" or domain in self.etcd_addresses:
             return None
         return self.start_etcd_member(domain, [domain])
@@ -281,7 +281,7 @@ class LocalFederation(LocalLayout):
         """Starts an agent as a node of a domain.
 
         `server` is dialled instead of the domain's replicas. `name` distinguishes a second agent of the same node.
-        `tls` is the directory of another certificate than the node's own. `module` runs instead of the agent.
+        `tls` is the directory of a certificate that replaces the node's own. `module` runs instead of the agent.
         """
         name = name or node
         command = [
@@ -350,7 +350,7 @@ class LocalFederation(LocalLayout):
     ) -> RunningProcess:
         """Starts simulated nodes `<domain>-n1` … in one process.
 
-        With `in_memory`, the nodes store no state. Otherwise they wait for the disk one after the other.
+        With `in_memory`, the nodes store no state. Otherwise their disk writes are serialized.
         """
         command = [
             sys.executable,

@@ -17,7 +17,7 @@ from typing import Any, Self
 class HttpProxy(socketserver.ThreadingTCPServer):
     """Connects callers to `hosts`, which only the proxy can resolve, and rejects all other targets.
 
-    `hosts` maps names to IP addresses. With `login`, USER:PASSWORD, callers must give it.
+    `hosts` maps names to IP addresses. With `login`, USER:PASSWORD, callers must authenticate.
     """
 
     daemon_threads = True

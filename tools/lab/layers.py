@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 
 def layer(files: Mapping[str, bytes]) -> bytes:
-    """Returns a tar archive of executable files. Equal files give equal bytes."""
+    """Returns a reproducible tar archive of executable files."""
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for name, data in files.items():

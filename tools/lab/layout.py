@@ -248,7 +248,7 @@ class LocalLayout:
         return self.directory / f"{self.plan(domain).controller}.pem"
 
     def public_key(self, domain: str) -> str:
-        """The public part of that key, in the format of configurations and `souverixctl`."""
+        """Returns a controller's public signing key, in the format of configuration files and `souverixctl`."""
         return self._keys[self.plan(domain).controller].public_key.hex()
 
     def registration(self, domain: str) -> domain_pb2.RegisterChildRequest:

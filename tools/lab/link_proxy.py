@@ -74,11 +74,11 @@ class LinkProxy:
         self._call(lambda: self._proxy.delay(round_trip_s))
 
     def stall(self) -> None:
-        """Delays all bytes."""
+        """Holds back all traffic."""
         self._call(self._proxy.stall)
 
     def stall_after(self, request_bytes: int) -> None:
-        """Forwards a number of bytes to the target, and then delays all."""
+        """Forwards a number of bytes to the target, and then stalls."""
         self._call(lambda: self._proxy.stall_after(request_bytes))
 
     def swallow_replies(self) -> None:
@@ -86,11 +86,11 @@ class LinkProxy:
         self._call(self._proxy.swallow_replies)
 
     def reset_connections(self) -> None:
-        """Closes all connections. New ones work."""
+        """Resets all connections. New connections succeed."""
         self._call(self._proxy.reset_connections)
 
     def heal(self) -> None:
-        """Forwards everything again."""
+        """Ends all faults."""
         self._call(self._proxy.heal)
 
     def _call(self, action: Callable[[], None]) -> None:

@@ -1,4 +1,4 @@
-"""Runs osv-scanner offline, on archives of records that the caller gives it."""
+"""Runs osv-scanner offline, on advisory archives that the caller provides."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-#: Longest time for one scan. It reads all archives again, which takes seconds.
+#: The scan timeout. Each scan rereads all archives, which takes seconds.
 SCAN_LIMIT_S = 600
 
 
@@ -50,7 +50,7 @@ def scan(program: Path | str, database: Path, sbom: bytes) -> set[Found]:
         timeout=SCAN_LIMIT_S,
         check=False,
     )
-    if done.returncode not in (0, 1):  # 1: it has found something.
+    if done.returncode not in (0, 1):  # Exit code 1 means that there are findings.
         raise RuntimeError(f"osv-scanner failed: {done.stderr.decode()[-1000:]}")
     return {
         Found(package["ecosystem"], package["name"], package["version"], advisory["id"])

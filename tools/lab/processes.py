@@ -28,9 +28,9 @@ MALLOC_CONF = "narenas:2,dirty_decay_ms:1000,muzzy_decay_ms:0"
 #: Seconds between SIGTERM and SIGKILL.
 STOP_TIMEOUT_S = 10.0
 
-#: Listeners get ports below the range for outgoing connections. A federation has hundreds of those, and one of them
-#: could take a port between its choice and its use. So could another process that chooses ports. Therefore each process
-#: has its own share of the ports, as long as there are enough shares.
+#: Listeners use ports below the ephemeral range, because one of a federation's hundreds of outgoing connections could
+#: otherwise take a port between its selection and its use. Another process that selects ports could too, so each
+#: process claims its own share of the ports while any are left.
 PORT_SPAN = 10_000
 PORT_SHARES = 32
 MAX_PORT_ATTEMPTS = 100
@@ -91,7 +91,7 @@ def start_process(
     """
     log_path = directory / (name.replace("/", "-") + ".log")
     output = log_path.open("ab")
-    # It has its own process group, so that Ctrl-C reaches only us, and we stop the others in order.
+    # A separate process group keeps Ctrl-C from reaching the child, so that children are stopped in order.
     process = subprocess.Popen(
         [sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()), *command],
         env={**os.environ, **(environment or {})},
@@ -116,10 +116,10 @@ def find_program(name: str) -> str:
     program = TOOLS / "bin" / name
     if program.exists():
         return str(program)
-    found = shutil.which(name)
-    if found is None:
+    path = shutil.which(name)
+    if path is None:
         raise FileNotFoundError(f"{name} is neither in .tools/bin nor on PATH; run `make tools`")
-    return found
+    return path
 
 
 def allocator_environment() -> dict[str, str]:
@@ -132,7 +132,7 @@ def allocator_environment() -> dict[str, str]:
 
 
 def free_port(taken: Collection[int]) -> int:
-    """A free port that no outgoing connection can get. Raises `OSError`.
+    """Returns a free port outside the ephemeral range. Raises `OSError`.
 
     It is not returned again until hundreds of others have been.
     """
@@ -146,7 +146,7 @@ def free_port(taken: Collection[int]) -> int:
 
 @functools.cache
 def _ports() -> Iterator[int]:
-    """The ports of this process's share, in a cycle that starts at a random one."""
+    """Cycles through this process's port range, from a random start."""
     ports = _claim_share()
     begin = random.randrange(len(ports))
     return itertools.cycle([*ports[begin:], *ports[:begin]])
@@ -169,7 +169,7 @@ def _claim_share() -> range:
 
 
 def _first_outgoing_port() -> int:
-    """The first port of the kernel's range for outgoing connections."""
+    """Returns the start of the kernel's ephemeral port range."""
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     except (OSError, ValueError):

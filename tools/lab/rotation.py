@@ -24,7 +24,7 @@ SWITCH, FINISH = rotation_pb2.ROTATION_STEP_SWITCH, rotation_pb2.ROTATION_STEP_F
 
 
 class Operator:
-    """A user of one domain, with the certificate of the moment. All methods block, and raise `ApiError`."""
+    """A user of one domain, with their current certificate. All methods block, and raise `ApiError`."""
 
     def __init__(self, federation: LocalFederation, domain: str, name: str = "operator") -> None:
         self.domain = domain
@@ -34,7 +34,7 @@ class Operator:
         self.root = federation.certificates.root
 
     def call(self, request: Unary[Reply], at: str = "") -> Reply:
-        """Calls the controller of a domain, by default the own one."""
+        """Calls a domain's controller, by default the operator's own."""
         with Client(self._context(at or self.domain)) as client:
             return client.call(request)
 

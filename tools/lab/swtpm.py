@@ -1,4 +1,4 @@
-"""Simulated TPMs, each a process of swtpm, and a manufacturer who certifies their endorsement keys."""
+"""Simulated TPMs that run as swtpm processes, and a manufacturer that certifies their endorsement keys."""
 
 import shutil
 import subprocess
@@ -22,7 +22,7 @@ from souverix.tpm.templates import ENDORSEMENT_PROFILES
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 _OWNER, _PLATFORM = 0x40000001, 0x4000000C
-# The platform creates and writes the index, all may read it, and it takes no part in lock-outs.
+# The platform creates and writes the index, anyone may read it, and it is exempt from dictionary attack lockout.
 _CERTIFICATE_ATTRIBUTES = 0x42070001
 _KEY_USAGES = (
     "digital_signature",
@@ -52,7 +52,7 @@ def is_installed() -> bool:
 
 
 class Manufacturer:
-    """A manufacturer of TPMs. Its certificates have the form of the TCG's EK Credential Profile."""
+    """A TPM manufacturer. Its certificates follow the TCG EK Credential Profile."""
 
     def __init__(self, name: str = "Example TPM manufacturer") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -97,8 +97,8 @@ class Manufacturer:
 class Swtpm:
     """A running TPM at the socket `path`, until `close` or the end of a `with`. Its methods work on any thread.
 
-    `fingerprints` and `certificates` (DER) are in the order of the endorsement keys. With `state`, it goes on from
-    a copy of that directory of swtpm, and nothing is added.
+    `fingerprints` and `certificates` (DER) are in the order of the endorsement keys. With `state`, the TPM starts from
+    a copy of that swtpm state directory, and is not provisioned.
     """
 
     def __init__(
@@ -128,11 +128,11 @@ class Swtpm:
             raise
 
     def __enter__(self) -> Self:
-        """Itself."""
+        """Returns the TPM."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Closes it."""
+        """Closes the TPM."""
         self.close()
 
     def start(self) -> None:
@@ -144,7 +144,7 @@ class Swtpm:
             *("--flags", "not-need-init,startup-clear"),
         ]
         self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        wait_until(self._answers, "swtpm answers")
+        wait_until(self._is_responding, "swtpm answers")
 
     def stop(self) -> None:
         """Powers the TPM off."""
@@ -153,17 +153,17 @@ class Swtpm:
             self._process.wait()
 
     def close(self) -> None:
-        """Stops it, and deletes its state."""
+        """Stops the TPM, and deletes its state."""
         self.stop()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def power_cut(self) -> None:
-        """Stops it without warning, and starts it again."""
+        """Power-cycles the TPM without an orderly shutdown."""
         self.stop()
         self.start()
 
     def clear(self) -> None:
-        """Clears it, as the firmware's setup does."""
+        """Clears the TPM, as the firmware setup does."""
         self._call(_Command.CLEAR, [_PLATFORM])
 
     def replace(self, endorsement_keys: Sequence[str] = ("p256",)) -> None:
@@ -177,7 +177,7 @@ class Swtpm:
         self.start()
 
     def clone(self) -> "Swtpm":
-        """Starts a copy, as that of a virtual machine. The caller closes it."""
+        """Starts a copy of the TPM, as cloning a virtual machine would. The caller must close it."""
         with open_connection(self.path, DEADLINE_S):  # blocks concurrent state changes
             clone = Swtpm(self.manufacturer, state=self._state)
         clone.fingerprints, clone.certificates = self.fingerprints, self.certificates
@@ -219,7 +219,7 @@ class Swtpm:
         with open_connection(self.path, DEADLINE_S) as connection:
             connection.call(command, handles, parameters, [PASSWORD])
 
-    def _answers(self) -> bool:
+    def _is_responding(self) -> bool:
         try:
             with open_connection(self.path, DEADLINE_S):
                 return True

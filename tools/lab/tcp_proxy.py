@@ -18,13 +18,13 @@ import time
 from collections.abc import Iterator
 from typing import Self
 
-#: Most bytes forwarded at once: a frame of a sync session, or several small calls.
+#: The maximum chunk size: one sync frame, or several small calls.
 CHUNK_BYTES = 64 * 1024
 
 #: Number of pieces per second on a slow link.
 SLOW_PIECES_PER_S = 20
 
-#: Time that bytes wait for a full link, in seconds, as in the buffer of a modem. Beyond it, the senders wait.
+#: The maximum queueing delay on a saturated link, like a modem's buffer. Beyond it, senders block.
 QUEUE_S = 1.0
 
 #: The maximum number of chunks in flight per direction, which exceeds a slow link's capacity at a 10 s round trip.
@@ -36,7 +36,7 @@ class ProxyNotOpen(Exception):
 
 
 class Fault(enum.Enum):
-    """The fault of the link."""
+    """The link's current fault."""
 
     NONE = enum.auto()
     CUT = enum.auto()
@@ -63,7 +63,7 @@ class _Wire:
         return max(1, min(CHUNK_BYTES, self.bytes_per_s // SLOW_PIECES_PER_S))
 
     def send(self, size_bytes: int) -> float:
-        """Returns when these bytes will have arrived."""
+        """Returns the arrival time of these bytes."""
         self.sent_bytes += size_bytes
         if self.bytes_per_s is None:
             return time.monotonic() + self.delay_s
@@ -123,7 +123,7 @@ class TcpProxy:
 
     @property
     def port(self) -> int:
-        """The port on which it listens. Raises `ProxyNotOpen`."""
+        """The listening port. Raises `ProxyNotOpen`."""
         port: int = self._listening().sockets[0].getsockname()[1]
         return port
 
@@ -144,35 +144,35 @@ class TcpProxy:
 
     @property
     def request_bytes(self) -> int:
-        """Number of bytes sent to the target, with those that a reset caught under way, but without swallowed ones."""
+        """The number of bytes sent to the target, including those in flight at a reset but not swallowed ones."""
         return self._requests.sent_bytes
 
     @property
     def reply_bytes(self) -> int:
-        """The same for the bytes that the target sent."""
+        """Like `request_bytes`, for the bytes that the target has sent."""
         return self._replies.sent_bytes
 
     def cut(self) -> None:
-        """Reset all connections, and every new one."""
+        """Resets all current and future connections."""
         self._set(Fault.CUT)
         self.reset_connections()
 
     def reset_connections(self) -> None:
-        """Reset all connections; new ones work."""
+        """Resets all connections. New connections succeed."""
         self._requests.idle_at_s = self._replies.idle_at_s = 0.0
         for connection in self._connections:
             connection.reset()
 
     def slow(self, bytes_per_s: int) -> None:
-        """Limit each direction to `bytes_per_s`, for all connections together, starting with the next bytes."""
+        """Limits each direction to `bytes_per_s`, for all connections together, starting with the next bytes."""
         self._requests.bytes_per_s = self._replies.bytes_per_s = bytes_per_s
 
     def delay(self, round_trip_s: float) -> None:
-        """Delay each byte by half of `round_trip_s`. A new connection waits a round trip for TCP's handshake."""
+        """Delays each byte by half of `round_trip_s`. A new connection waits a round trip for TCP's handshake."""
         self._requests.delay_s = self._replies.delay_s = round_trip_s / 2
 
     def stall(self) -> None:
-        """Hold all bytes in both directions, without losing any."""
+        """Holds all bytes in both directions, without losing any."""
         self._set(Fault.STALLED)
 
     def stall_after(self, request_bytes: int) -> None:
@@ -185,11 +185,11 @@ class TcpProxy:
         self._set(Fault.REPLIES_LOST)
 
     def swallow_requests(self) -> None:
-        """Lose the requests to the target."""
+        """Drops the requests to the target."""
         self._set(Fault.REQUESTS_LOST)
 
     def heal(self) -> None:
-        """Work again, at full speed. Connections that lost bytes are reset, because their streams are broken."""
+        """Restores the link to full speed. Connections that lost bytes are reset, because their streams are broken."""
         for wire in (self._requests, self._replies):
             wire.bytes_per_s, wire.delay_s = None, 0.0
         for connection in self._connections:

@@ -22,7 +22,7 @@ def list_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) ->
 
 
 def enroll_by_tpm(federation: LocalFederation, domain: str, node: str, tpm: Swtpm) -> Path:
-    """Lists a TPM, and enrolls by it. Returns the directory of the certificate. Raises `RuntimeError`."""
+    """Registers a TPM, and enrolls with it. Returns the certificate directory. Raises `RuntimeError`."""
     list_tpm(federation, domain, node, tpm)
     tls = federation.directory / f"agent-{node}" / "tls"
     command = [

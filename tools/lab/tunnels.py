@@ -1,4 +1,4 @@
-"""A node at the far end of a federation with TLS and roles: global, region, zone, relay, node."""
+"""A node at the far end of a federation with TLS and RBAC: global, region, zone, relay, node."""
 
 from __future__ import annotations
 
@@ -35,17 +35,19 @@ def ctl_command(federation: LocalFederation, user: str, at: str = ROOT, of: str 
 
 
 def grant_tunnel_roles(federation: LocalFederation, user: str) -> None:
-    """Gives a user both roles for tunnels in the zone, as `USER-logs` and `USER-ports`. Waits for global."""
+    """Grants a user both tunnel roles in the zone (`USER-logs`, `USER-ports`), and waits until global has them."""
     with user_client(federation, ZONE) as zone, user_client(federation) as root:
         for name, role in ROLES.items():
             spec = access_pb2.RoleBindingSpec(role=role, members=[f"user:{user}"])
-            made = zone.call(access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id=f"{user}-{name}", spec=spec))
+            response = zone.call(
+                access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id=f"{user}-{name}", spec=spec)
+            )
         request = access_pb2.ListRoleBindingsRequest(domain=ZONE)
-        wait_until(lambda: made.binding.id in [binding.id for binding in root.call(request).bindings], "the roles")
+        wait_until(lambda: response.binding.id in [binding.id for binding in root.call(request).bindings], "the roles")
 
 
 def start_node(federation: LocalFederation, node: str, settings: Mapping[str, object], server: str = "") -> None:
-    """Starts an agent with settings by their dotted names, by default behind the relay."""
+    """Starts an agent behind the relay by default. Settings are keyed by dotted name."""
     file = federation.directory / f"{node}.toml"
     file.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
     federation.start_agent(ZONE, node, "--config", str(file), server=server or federation.relay_address(RELAY))

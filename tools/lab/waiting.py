@@ -23,7 +23,7 @@ COSTLY_PAUSE_S = 0.5
 async def until(condition: Callable[[], Any], what: str = "the condition", timeout_s: float = DEADLINE_S) -> Any:
     """Returns the first true result of `condition`, which may be a coroutine function.
 
-    Raises `AssertionError` with `what` was expected, if there is none within `timeout_s` of real time.
+    Raises `AssertionError` if there is none within `timeout_s` of real time. `what` describes the expectation.
     """
     pauses_s = _pauses_s(what, timeout_s)
     while True:

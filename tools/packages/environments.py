@@ -24,7 +24,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 #: Wheels may need up to glibc 2.28, as debian/rules and the RPM's spec say.
 WHEEL_PLATFORM = "manylinux_2_28"
 
-#: Lists of certificate authorities that libraries bring. The host's list replaces them.
+#: The CA bundles that libraries ship. The host's bundle replaces them.
 BUNDLED_CA = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
 
 #: Files that only type checkers and compilers read.

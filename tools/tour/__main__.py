@@ -1,4 +1,4 @@
-"""`python -m tools.tour`: runs the tour on this machine. Arguments, directory and exit code."""
+"""`python -m tools.tour`: runs the tour on this machine."""
 
 from __future__ import annotations
 

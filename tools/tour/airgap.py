@@ -18,7 +18,7 @@ SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 
 
 async def cross_the_gap(stage: TourEnvironment) -> str:
-    """Introduces the island by a first exchange of files. Then sends a command, and gets its result back."""
+    """Bootstraps the island with a first bundle exchange, and then sends a command and collects its result."""
     top, island = stage.client(GLOBAL), stage.client(ISLAND)
     stick = Stick(stage)
     stage.federation.start_agent(ISLAND, ISLAND_NODE)

@@ -24,10 +24,10 @@ async def open_console(stage: TourEnvironment) -> None:
         printed = console.log_path.read_text()
         return CheckResult("the console is starting", value=printed.split()[0] if printed.endswith("\n") else None)
 
-    found, _ = await stage.until("waiting for the console", address)
-    page = await asyncio.to_thread(_read, found)
+    console_url, _ = await stage.until("waiting for the console", address)
+    page = await asyncio.to_thread(_read, console_url)
     expect("Needs attention" in page, f"unexpected console page: {page[:200]!r}")
-    stage.display.say(f"follow along in the web console: {found}", style="bold")
+    stage.display.say(f"follow along in the web console: {console_url}", style="bold")
 
 
 def _read(address: str) -> str:

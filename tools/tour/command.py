@@ -1,4 +1,4 @@
-"""Step: a command from global to the agent of this host and back; then the host's inventory as global knows it."""
+"""Step: sends a command from global to this host's agent, and reads the host's inventory at global."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def command_from_global(stage: TourEnvironment) -> str:
     answer = pinged.output
     expect(answer["payload"] == payload, f"the node answered {answer['payload']!r}")
     stage.display.happened(f"ping: {GLOBAL} received the reply", took_s)
-    await _show_way(stage, client, pinged, took_s)
+    await _show_timeline(stage, client, pinged, took_s)
 
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     [refreshed], refresh_s = await run_command(stage, client, REAL_NODE, refresh)
@@ -75,18 +75,20 @@ async def run_command(
     return deliveries, took_s
 
 
-async def _show_way(stage: TourEnvironment, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float) -> None:
-    """Shows where the command was at which time, in milliseconds since it was issued. All clocks are this machine's."""
+async def _show_timeline(
+    stage: TourEnvironment, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float
+) -> None:
+    """Shows the command's timeline, in milliseconds since it was issued. All hops share this machine's clock."""
     request = command_pb2.GetCommandRequest(name=f"commands/{delivery.command_id}")
     command = (await client.call(request)).command
-    began = _moment(command.issue_time)
+    began = _to_datetime(command.issue_time)
     zone = stage.federation.plan(ZONE_A1).controller
     places = (
         ("issued", command.issuing_controller, began),
-        ("dispatch recorded", zone, _moment(delivery.dispatch_time)),
-        ("received", REAL_NODE, _parsed(str(delivery.output["receive_time"]))),
-        ("answered", REAL_NODE, _parsed(str(delivery.output["answer_time"]))),
-        ("result recorded", zone, _moment(delivery.update_time)),
+        ("dispatch recorded", zone, _to_datetime(delivery.dispatch_time)),
+        ("received", REAL_NODE, _parse_time(str(delivery.output["receive_time"]))),
+        ("answered", REAL_NODE, _parse_time(str(delivery.output["answer_time"]))),
+        ("result recorded", zone, _to_datetime(delivery.update_time)),
     )
     rows = [(what, where, f"+{(moment - began).total_seconds() * 1000:.0f} ms") for what, where, moment in places]
     rows.append(("result received", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
@@ -96,7 +98,7 @@ async def _show_way(stage: TourEnvironment, client: AsyncClient, delivery: comma
 async def _inventory_since(client: AsyncClient, observed: str) -> CheckResult[node_pb2.Node]:
     node = await fetch_node(client, REAL_NODE)
     seen_time = node.inventory.observe_time.ToJsonString()
-    fresh = _parsed(seen_time) >= _parsed(observed)
+    fresh = _parse_time(seen_time) >= _parse_time(observed)
     return CheckResult(f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}", node if fresh else None)
 
 
@@ -129,15 +131,15 @@ async def _show_host(stage: TourEnvironment, client: AsyncClient, node: node_pb2
 
 
 async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> CheckResult[bytes]:
-    """The value. Raises `ApiError` while it has not arrived."""
+    """Returns the downloaded value. Raises `ApiError` until it has arrived."""
     return CheckResult(value.digest, await download(client, value.digest))
 
 
-def _moment(time: Timestamp) -> datetime:
+def _to_datetime(time: Timestamp) -> datetime:
     return time.ToDatetime(UTC)
 
 
-def _parsed(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     time = Timestamp()
     time.FromJsonString(text)
-    return _moment(time)
+    return _to_datetime(time)

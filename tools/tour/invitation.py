@@ -19,14 +19,14 @@ TRIED_AT_ONCE = 3
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One command line, and what it shows."""
+    """A suggested command line and its description."""
 
     about: str
     text: str
 
 
 def invitation(stage: TourEnvironment) -> Sequence[Line]:
-    """The lines to try."""
+    """Returns the suggested command lines."""
     return [*_souverixctl(stage), *_grpcurl(stage), *_agent(stage)]
 
 
@@ -97,12 +97,12 @@ def _souverixctl(stage: TourEnvironment) -> list[Line]:
 def _grpcurl(stage: TourEnvironment) -> list[Line]:
     """Lines for grpcurl, if it is installed: `make tools` needs Go to build it."""
     try:
-        found = Path(find_program("grpcurl"))
+        binary = Path(find_program("grpcurl"))
     except FileNotFoundError:
         return []
     tls = display_path(certificate(stage, GLOBAL))
     files = f"-cacert {tls}/roots.pem -cert {tls}/identity.pem -key {tls}/identity.pem"
-    grpcurl = f"{display_path(found)} {files}"
+    grpcurl = f"{display_path(binary)} {files}"
     above, zone = stage.federation.address(GLOBAL), stage.federation.address(ZONE_A1)
     node = shlex.quote(json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}}))
     return [

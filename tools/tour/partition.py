@@ -1,4 +1,4 @@
-"""Partition step, first half: the link of zone a1 is cut, and both sides write the same policy."""
+"""Partition step, first half: zone a1 is disconnected, and both sides write the same policy."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def partition_zone(stage: TourEnvironment) -> None:
 
 
 async def write_on_both_sides(stage: TourEnvironment) -> None:
-    """The zone, then its region, change the zone's policy. Another zone is rejected."""
+    """Changes the zone's policy at the zone and then at its region. Another zone's write is rejected."""
     zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
     receipt = await _change(zone, channel=11, version="2-zone")
     stage.display.happened(f"{ZONE_A1}, the master-of-record, set the channel to 11")
@@ -204,8 +204,8 @@ async def _debts(stage: TourEnvironment) -> CheckResult[list[_Debt]]:
     plans = stage.federation.plan
     debts = []
     for at, client, peer, lacking in (
-        (ZONE_A1, zone, REGION_A, _beyond(at_zone, at_region, "")),
-        (REGION_A, region, ZONE_A1, _beyond(at_region, at_zone, plans(REGION_A).controller)),
+        (ZONE_A1, zone, REGION_A, _count_missing(at_zone, at_region, "")),
+        (REGION_A, region, ZONE_A1, _count_missing(at_region, at_zone, plans(REGION_A).controller)),
     ):
         view = (await fetch_peers(client))[plans(peer).controller]
         debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
@@ -216,10 +216,10 @@ async def _debts(stage: TourEnvironment) -> CheckResult[list[_Debt]]:
     return CheckResult(seen, debts if agree else None)
 
 
-def _beyond(held: dict[tuple[str, int], int], other: dict[tuple[str, int], int], above: str) -> int:
+def _count_missing(held: dict[tuple[str, int], int], other: dict[tuple[str, int], int], above: str) -> int:
     """Number of events in `held` that `other` lacks.
 
-    The audit events of `above` do not count: they are only sent upwards.
+    The audit events of `above` do not count: they are only sent upstream.
     """
     return sum(
         max(0, number - other.get(stream, 0))

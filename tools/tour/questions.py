@@ -35,7 +35,7 @@ def document_of(struct: struct_pb2.Struct) -> dict[str, Any]:
 
 
 async def fetch_status(client: AsyncClient) -> controller_pb2.GetStatusResponse:
-    """The status of a replica; there is only one attempt."""
+    """Returns a replica's status, without retrying."""
     return await client.call(controller_pb2.GetStatusRequest())
 
 
@@ -84,9 +84,9 @@ async def download(client: AsyncClient, digest: str) -> bytes:
     content = bytearray()
     async for piece in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
         content += piece.data
-    found = "sha256:" + hashlib.sha256(content).hexdigest()
-    if found != digest:
-        raise StepFailed(f"downloaded blob has digest {found}, expected {digest}")
+    actual_digest = "sha256:" + hashlib.sha256(content).hexdigest()
+    if actual_digest != digest:
+        raise StepFailed(f"downloaded blob has digest {actual_digest}, expected {digest}")
     return bytes(content)
 
 
@@ -135,13 +135,13 @@ async def fetch_denials(client: AsyncClient, domain: str) -> list[audit_pb2.Audi
 
 async def fetch_audit_records(client: AsyncClient, domain: str, resource: str) -> list[audit_pb2.AuditRecord]:
     """All audit records of a resource that a controller has, newest first."""
-    found: list[audit_pb2.AuditRecord] = []
+    records: list[audit_pb2.AuditRecord] = []
     token = ""
     while True:
         reply = await client.call(
             audit_pb2.ListAuditEntriesRequest(domain=domain, resource=resource, page_size=AUDIT_PAGE, page_token=token)
         )
-        found += [entry.record for entry in reply.entries]
+        records += [entry.record for entry in reply.entries]
         token = reply.next_page_token
         if not token:
-            return found
+            return records

@@ -15,7 +15,7 @@ PATH = (ZONE_A1, REGION_A, GLOBAL)
 
 
 async def heal_and_converge(stage: TourEnvironment) -> str:
-    """Restores the link, and waits until all have the same values and the conflict is recorded."""
+    """Restores the link, and waits until all controllers have the same values and the conflict is recorded."""
     stage.heal()
     stage.display.happened("reconnected the zone")
     policies, took_s = await stage.until("waiting for the policy to converge", lambda: _agreed(stage))
@@ -64,8 +64,8 @@ async def _agreed(stage: TourEnvironment) -> CheckResult[Sequence[policy_pb2.Pol
 
 
 async def _open_conflict(stage: TourEnvironment) -> CheckResult[conflict_pb2.Conflict]:
-    found = await fetch_conflicts(stage.client(GLOBAL), ZONE_A1)
-    return CheckResult(f"{len(found)} open conflicts at {GLOBAL}", found[0] if found else None)
+    conflicts = await fetch_conflicts(stage.client(GLOBAL), ZONE_A1)
+    return CheckResult(f"{len(conflicts)} open conflicts at {GLOBAL}", conflicts[0] if conflicts else None)
 
 
 def _show_conflict(stage: TourEnvironment, conflict: conflict_pb2.Conflict) -> None:

@@ -27,6 +27,6 @@ async def grant_role(
 
 
 async def grant_domain_admin(stage: TourEnvironment, domain: str) -> None:
-    """The federation's administrator gives a domain's administrator its role. Raises `ApiError`."""
+    """Grants a domain administrator's role, as the federation's administrator. Raises `ApiError`."""
     chief = stage.client(domain, of=GLOBAL)
     await grant_role(chief, domain, DOMAIN_ADMIN, [administrator(domain)], "administers the domain")

@@ -103,7 +103,7 @@ async def _offer(stage: TourEnvironment, version: str, file: str) -> None:
 
 
 async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> CheckResult[bool]:
-    """Looks whether all nodes run a version."""
+    """Checks whether all nodes run a version."""
     versions = {node: await _version(client, node) for node in nodes}
     done = all(running == version for running in versions.values())
     description = ", ".join(f"{node} {running or 'nothing'}" for node, running in versions.items())
@@ -111,7 +111,7 @@ async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> Check
 
 
 async def _begun(client: AsyncClient, nodes: Iterable[str], version: str) -> CheckResult[bool]:
-    """Looks whether a node runs a version already."""
+    """Checks whether a node already runs a version."""
     versions = [await _version(client, node) for node in nodes]
     return CheckResult(", ".join(versions), version in versions or None)
 

@@ -1,4 +1,4 @@
-"""Command lines, as a user types them in the project's directory: how they are written, and how they are run."""
+"""Formats and runs command lines as a user would type them in the project directory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def certificate(stage: TourEnvironment, domain: str) -> Path:
 
 
 def souverixctl(stage: TourEnvironment, domain: str) -> str:
-    """The beginning of a command line with which a domain's administrator calls its controller."""
+    """Returns the command prefix with which a domain's administrator calls the domain's controller."""
     tls = display_path(certificate(stage, domain))
     return f"{program('souverixctl')} --server {stage.federation.server(domain)} --tls {tls}"
 

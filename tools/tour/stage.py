@@ -1,4 +1,4 @@
-"""The environment of the tour: processes, links that can be cut, clients for every controller, and waiting.
+"""The tour's environment: processes, link proxies, clients for every controller, and polling.
 
 All processes that it starts are stopped at the end.
 """
@@ -72,17 +72,17 @@ LEASE_TTL_S = 10.0
 #: The retry deadline for calls, which exceeds the failover time on a slow machine.
 CALL_TIMEOUT_S = 45.0
 
-#: Longest wait for anything. A slow machine needs seconds for what takes milliseconds here.
+#: The timeout for every wait, which allows for very slow machines.
 WAIT_S = 60.0
 
-#: Seconds between two checks of a condition.
+#: The polling interval.
 POLL_S = 0.1
 
 
 #: A log line about a problem. Logs of etcd are skipped, because they have warnings about slow disks.
 TROUBLE = re.compile(r'"level": "(warning|error)"|\bError\b|Traceback')
 
-#: Most lines of one log that are shown when a step fails, and most characters of each.
+#: The maximum number of lines shown per log when a step fails, and their maximum length.
 MAX_TROUBLES = 3
 MAX_TROUBLE_CHARS = 400
 
@@ -107,7 +107,7 @@ def expect(condition: bool, message: str) -> None:
 
 
 def administrator(domain: str) -> str:
-    """The administrator of a domain. In every controller's configuration, that of global is a fleet administrator."""
+    """Returns a domain's administrator. Every controller configures global's as a fleet administrator."""
     return f"user:{domain}-admin"
 
 
@@ -140,7 +140,7 @@ class TourEnvironment:
         return self._client(domain, addresses, principal, of or domain, CALL_TIMEOUT_S)
 
     def replica(self, domain: str, number: int, *, of: str = "") -> AsyncClient:
-        """A client for a single replica, which it asks only once.
+        """A client for a single replica, without retries.
 
         The user is the administrator of the domain, or of domain `of`.
         """
@@ -206,14 +206,14 @@ class TourEnvironment:
 
     def recent_log_errors(self) -> list[str]:
         """The last warnings and errors in the logs of controllers and agents, to explain a failure."""
-        found = []
+        errors = []
         for path in sorted(self.federation.directory.glob("*.log")):
             if path.name.endswith("-etcd.log"):
                 continue
             lines = path.read_text(errors="replace").splitlines()
             grave = [line for line in lines if TROUBLE.search(line)]
-            found += [f"{path.name}: {_both_ends(line)}" for line in grave[-MAX_TROUBLES:]]
-        return found
+            errors += [f"{path.name}: {_elide_middle(line)}" for line in grave[-MAX_TROUBLES:]]
+        return errors
 
     def _check_processes(self) -> None:
         for running in self.federation.processes.values():
@@ -248,7 +248,7 @@ async def create_environment(directory: Path, display: Display) -> AsyncIterator
         yield set_up
 
 
-def _both_ends(line: str) -> str:
+def _elide_middle(line: str) -> str:
     """Shortens a long line in the middle: the beginning says what failed, and the end says why."""
     half = MAX_TROUBLE_CHARS // 2
     return line if len(line) <= MAX_TROUBLE_CHARS else f"{line[:half]} … {line[-half:]}"

@@ -38,7 +38,7 @@ async def start(stage: TourEnvironment) -> str:
     stage.display.say(f"started {etcds} etcd instances and {replicas} controller replicas")
     _, took_s = await stage.until("waiting for leader election", lambda: _leaders(stage))
     stage.display.happened(f"all {len(TREE)} controllers elected a leader", took_s)
-    _, took_s = await stage.until("waiting for the controllers to sync", lambda: _level(stage))
+    _, took_s = await stage.until("waiting for the controllers to sync", lambda: _links_in_sync(stage))
     stage.display.happened(f"all connected domains are in sync; {ISLAND} is air-gapped", took_s)
     for plan in LINKED:
         await grant_domain_admin(stage, plan.domain)
@@ -57,9 +57,9 @@ async def start(stage: TourEnvironment) -> str:
 
 
 async def _leaders(stage: TourEnvironment) -> CheckResult[bool]:
-    found = 0
+    leader_count = 0
     for plan in TREE:
-        # Roles are given later. Until then, only the administrators in the controllers' configuration may call.
+        # Roles are granted later. Until then, only the administrators in the controllers' configuration may call.
         of = ISLAND if plan.air_gapped else GLOBAL
         answers = await asyncio.gather(
             *(fetch_status(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)),
@@ -67,12 +67,12 @@ async def _leaders(stage: TourEnvironment) -> CheckResult[bool]:
         )
         statuses = [a for a in answers if isinstance(a, controller_pb2.GetStatusResponse)]
         complete = len(statuses) == plan.replicas
-        found += complete and any(status.leader for status in statuses)
-    done = True if found == len(TREE) else None
-    return CheckResult(f"leaders elected {found}/{len(TREE)}", done, found / len(TREE))
+        leader_count += complete and any(status.leader for status in statuses)
+    done = True if leader_count == len(TREE) else None
+    return CheckResult(f"leaders elected {leader_count}/{len(TREE)}", done, leader_count / len(TREE))
 
 
-async def _level(stage: TourEnvironment) -> CheckResult[bool]:
+async def _links_in_sync(stage: TourEnvironment) -> CheckResult[bool]:
     known = {domain.id for domain in await fetch_domains(stage.client(GLOBAL))}
     waiting = []
     for plan in LINKED:

@@ -17,7 +17,7 @@ from tools.tour.stage import GLOBAL, REGION_A, WAIT_S, CheckResult, TourEnvironm
 #: Number of clients that write at the same time, each its own policy.
 WRITERS = 4
 
-#: Acknowledged writes of each client before the leader is killed, and after the take-over.
+#: Acknowledged writes of each client before the leader is killed, and after the failover.
 WRITES_BEFORE = 25
 WRITES_AFTER = 25
 
@@ -30,7 +30,7 @@ TAG = "nobody"
 
 @dataclass(slots=True)
 class Writer:
-    """A client that counts in a policy.
+    """A client that increments a counter in a policy.
 
     Each write needs the etag of the previous one, so that a lost or repeated write would stop the client.
     """
@@ -52,7 +52,7 @@ class Writer:
         """Writes until `stopping` is set. Raises `ApiError` if a write is rejected."""
         created = await self.client.call(
             policy_pb2.CreatePolicyRequest(
-                domain=REGION_A, policy_id=self.policy, spec=_count(0), request_id=new_request_id(self.policy)
+                domain=REGION_A, policy_id=self.policy, spec=_counter_spec(0), request_id=new_request_id(self.policy)
             )
         )
         etag = created.policy.etag
@@ -60,7 +60,7 @@ class Writer:
             request_id = new_request_id(self.policy)
             reply = await self.client.call(
                 policy_pb2.UpdatePolicyRequest(
-                    policy=policy_pb2.Policy(name=self.name, spec=_count(len(self.acknowledged) + 1), etag=etag),
+                    policy=policy_pb2.Policy(name=self.name, spec=_counter_spec(len(self.acknowledged) + 1), etag=etag),
                     request_id=request_id,
                 )
             )
@@ -98,10 +98,10 @@ async def kill_the_leader(stage: TourEnvironment) -> str:
     stage.display.happened(
         f"all {total} acknowledged writes were applied exactly once, with {len(stage.notes) - notes} RPC retries"
     )
-    # Only now: as a standby, it could have answered the check without the last writes.
+    # Restarted only now, because a lagging standby could have served the check without the latest writes.
     stage.federation.start_controller(REGION_A, killed)
     stage.remember_processes()
-    await _back_to_two(stage)
+    await _wait_for_standby(stage)
     await _remove(stage, names)
     return f"failed over in {duration(took_over_s)}; {total} writes, none lost or duplicated"
 
@@ -109,7 +109,7 @@ async def kill_the_leader(stage: TourEnvironment) -> str:
 async def _kill_under_writes(
     stage: TourEnvironment, writers: list[Writer], tasks: list[asyncio.Task[None]]
 ) -> tuple[int, float]:
-    """Kills the leader and waits for the take-over.
+    """Kills the leader and waits for the failover.
 
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
     """
@@ -163,9 +163,9 @@ async def _check_nothing_lost(stage: TourEnvironment, writers: list[Writer]) -> 
         value = int(document_of(policy.spec.components["counter"].configuration)["count"])
         expect(value == count, f"the counter in {writer.name} is {value}, but {count} writes were acknowledged")
         records = await fetch_audit_records(stage.client(REGION_A), REGION_A, writer.name)
-        found = Counter(record.request_id for record in records)
-        lost = [request for request in writer.acknowledged if not found[request]]
-        twice = [request for request in writer.acknowledged if found[request] > 1]
+        request_counts = Counter(record.request_id for record in records)
+        lost = [request for request in writer.acknowledged if not request_counts[request]]
+        twice = [request for request in writer.acknowledged if request_counts[request] > 1]
         expect(not lost, f"{writer.name}: {len(lost)} acknowledged writes are lost: {lost[:3]}")
         expect(not twice, f"{writer.name}: {len(twice)} writes were applied twice: {twice[:3]}")
 
@@ -180,7 +180,7 @@ async def _check_nothing_lost(stage: TourEnvironment, writers: list[Writer]) -> 
     stage.display.happened(f"all writes were replicated to {GLOBAL}", took_s)
 
 
-async def _back_to_two(stage: TourEnvironment) -> None:
+async def _wait_for_standby(stage: TourEnvironment) -> None:
     """Waits until the killed replica is a standby again, and every child of the region is linked to the new leader."""
 
     async def standing() -> CheckResult[bool]:
@@ -206,7 +206,7 @@ async def _remove(stage: TourEnvironment, names: list[str]) -> None:
         )
 
 
-def _count(number: int) -> policy_pb2.PolicySpec:
+def _counter_spec(number: int) -> policy_pb2.PolicySpec:
     spec = policy_pb2.PolicySpec(display_name="A counter", tags=[TAG])
     spec.components["counter"].configuration["count"] = number
     return spec

@@ -18,7 +18,7 @@ from tests.unit.cli.scripted import ScriptedController
 
 
 def on_terminal(*arguments: str, **environment: str) -> bytes:
-    """Standard output of a real run whose stdout is a terminal."""
+    """Returns the standard output of a real run on a terminal."""
     leader, follower = pty.openpty()
     with os.fdopen(leader, "rb", buffering=0) as terminal:
         try:

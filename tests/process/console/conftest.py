@@ -21,7 +21,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SampleFederation
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Chromium. It ends with the module, because its event loop would stop asynchronous tests."""
+    """Chromium. It is module-scoped, because its event loop would block asynchronous tests."""
     # The headless shell has the same engine, but uses less CPU time per window and page.
     with chromium(shutil.which("chromium-headless-shell") or "chromium") as browser:
         yield browser

@@ -17,7 +17,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 @contextmanager
 def run_console(ctl: Ctl) -> Iterator[str]:
-    """Runs the console, and gives the address that it prints."""
+    """Runs the console, and yields the address that it prints."""
     process = ctl.start("console")
     assert process.stdout is not None
     try:
@@ -28,7 +28,7 @@ def run_console(ctl: Ctl) -> Iterator[str]:
 
 
 def http_client(address: str, roots: Path | None = None) -> httpx.Client:
-    """Returns a client for the console at an address. It trusts only `roots`: those of the host load slowly."""
+    """Returns a client for the console at an address. It trusts only `roots`, as the host's CAs load slowly."""
     trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if roots:
         trusted.load_verify_locations(roots)

@@ -1,7 +1,7 @@
 """A small sample federation with many kinds of problems, for console tests and screenshots.
 
-It has TLS and enforced roles. Of its two zones, the harbour is linked and the mine is cut off. Nothing changes by
-itself, so that a page can be compared with the API.
+It has TLS and RBAC. Of its two zones, the harbour is connected and the mine is partitioned. Nothing changes by itself,
+so that a page can be compared with the API.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ ROLES = {
 #: The number of simulated nodes, their label `site`, and their component.
 SIMULATED = {HARBOUR: (14, "harbour", "sbc"), MINE: (6, "mine", "sbc"), REGION: (3, "depot", "core")}
 
-#: Simulated nodes: one is off its desired state, and one is in quarantine.
+#: Simulated nodes: one is drifting, and one is in quarantine.
 NODE, SICK = f"{HARBOUR}-n07", f"{HARBOUR}-n11"
 
 #: Real agents in the harbour. The crane is behind the relay, and the buoy has stopped.
@@ -143,7 +143,7 @@ class SampleFederation:
     def heal(self, domain: str) -> None:
         """Undoes `cut`."""
         self._links[domain].heal()
-        # By itself, the controller would dial up to half a minute later.
+        # Otherwise, the controller could take up to half a minute to redial.
         list(self.client(ADMIN, domain).stream(controller_pb2.SyncNowRequest()))
         wait_until(lambda: not any(self._know_of_cut(domain)), f"the link of {domain}")
 

@@ -20,7 +20,7 @@ GATEWAY = "gateway"
 #: Simulated nodes.
 FIRST, SECOND, THIRD = (f"{ZONE}-n{number}" for number in (1, 2, 3))
 
-#: Short, so that a cut shows within the test. A backlog of two reports is a return.
+#: Short timers, so that a partition shows within the test. A backlog of two reports makes a node RETURNING.
 CONNECTIVITY = """
 [connectivity]
 autonomous_after_s = 1.0
@@ -34,7 +34,7 @@ class ConsoleHarness:
     #: The link of the gateway to its controller.
     link: LinkProxy
     operator: ConsoleUser
-    #: May look, and nothing else.
+    #: A read-only user.
     guest: ConsoleUser
     #: The operator, at the controller of the zone.
     local: ConsoleUser

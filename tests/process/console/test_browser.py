@@ -90,7 +90,7 @@ def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, st
 
 
 def _reach(page: Page, name: str) -> None:
-    """Goes from one element to the next until that with this text or name."""
+    """Moves the keyboard focus until it reaches the element with this text or name."""
     for _ in range(MAX_KEYS):
         if page.evaluate("document.activeElement.name || document.activeElement.textContent") == name:
             return

@@ -24,7 +24,7 @@ BARRIERS = """async () => {
 def open_console_page(
     browser: Browser, address: str, *, scripts: bool = True, serve: Callable[[Route], None] | None = None
 ) -> Iterator[Page]:
-    """A page that has opened the console. What the browser complains about, and requests to others, fail the test.
+    """Opens the console in a page. Browser errors and requests to other origins fail the test.
 
     If `serve` is given, it answers all requests instead of the network.
     """

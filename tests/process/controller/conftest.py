@@ -33,6 +33,6 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
 
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    for place, name, pause_s in PAUSES_S:
-        assert getattr(place, name) > pause_s
-        monkeypatch.setattr(place, name, pause_s)
+    for owner, name, pause_s in PAUSES_S:
+        assert getattr(owner, name) > pause_s
+        monkeypatch.setattr(owner, name, pause_s)

@@ -21,13 +21,13 @@ from tools.lab.waiting import DEADLINE_S
 
 __all__ = ["few_at_once", "leader", "small_segments"]
 
-#: Attempts to connect to a service that starts, with growing pauses between them: a minute.
+#: Connection attempts while the service starts. With backoff, they take a minute.
 STARTING_TRIES = 8
 
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """An S3 service with an empty bucket. Returns the address of a place in it."""
+    """An S3 service with an empty bucket. Returns a URL within the bucket."""
     port = free_port()
     address = f"http://127.0.0.1:{port}"
     command = [str(Path(sys.executable).with_name("moto_server")), "--port", str(port)]

@@ -21,7 +21,7 @@ from tests.unit.controller.rpc.neighbours import ADMIN, ALICE, OURS, THEIRS, ser
 
 
 class RootHarness:
-    """The root's controller, as machines of its domains see it."""
+    """The root controller, as seen by the machines in its domains."""
 
     def __init__(self, controller: Controller) -> None:
         self._place, host = controller, controller.host
@@ -66,7 +66,7 @@ async def root(tmp_path: Path) -> AsyncIterator[RootHarness]:
 
 async def test_delta_requires_access_to_both_releases(root: RootHarness) -> None:
     shared, secret = await root.publish(1, "global"), await root.publish(2, THEIRS)
-    await root.declare(2, secret, OURS, "c", ALICE)  # To name it gives no right.
+    await root.declare(2, secret, OURS, "c", ALICE)  # Naming a digest grants no access.
     deltas = [await root.find(THEIRS, shared, secret), await root.find(THEIRS, secret, shared)]
 
     assert not (await root.find(OURS, shared, secret)).digest

@@ -36,7 +36,7 @@ class Dev:
         )
 
     def children(self) -> list[int]:
-        """The controller, the console and the node, as far as they have started."""
+        """Returns the controller, console and node processes that have started so far."""
         pid = self.process.pid
         return list(map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
 

@@ -28,7 +28,7 @@ from tools.lab.waiting import until
 
 
 class OidcHarness:
-    """A controller's authentication by the tokens of a provider."""
+    """A controller that authenticates an OIDC provider's tokens."""
 
     def __init__(self, provider: OidcProvider, keys: FetchedKeys | ReloadedTokenKeys) -> None:
         self.provider = provider

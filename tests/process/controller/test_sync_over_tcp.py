@@ -90,7 +90,7 @@ async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Con
         slow.stall()
         for number in range(20):
             await zone.create_policy("zone", f"held-{number}")
-        # The child gives the stalled connection up and comes by another way.
+        # The child abandons the stalled connection, and reconnects over another route.
         await zone.stop()
         parent = zone_plan.config.parent
         assert parent is not None

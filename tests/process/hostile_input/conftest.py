@@ -38,13 +38,13 @@ class AttackedFederation:
         """Returns the number of events in effect at the root: (domain, controller, lane) -> events. Leaves out the
         audit lane and the scripted child's own domain.
         """
-        found = {}
+        event_counts = {}
         for domain in (ROOT, "edge-zone-a1"):
             request = controller_pb2.ListStreamsRequest(domain=domain)
             for stream_state in self.root.stub.ListStreams(request, timeout=DEADLINE_S).streams:
                 if lane_of(stream_state) != "audit":
-                    found[domain, stream_state.stream.controller, lane_of(stream_state)] = stream_state.applied
-        return found
+                    event_counts[domain, stream_state.stream.controller, lane_of(stream_state)] = stream_state.applied
+        return event_counts
 
     def audit_entries(self) -> int:
         """Returns the number of audit entries that the root wrote for its own domain."""
@@ -53,7 +53,7 @@ class AttackedFederation:
         return sum(s.received for s in stream_state if lane_of(s) == "audit")
 
     def forger(self, incarnation: str = "1") -> Forger:
-        """Builds runs with the child's key, which the root knows."""
+        """Builds batches with the child's key, which the root knows."""
         key = Ed25519Signer.load(self.federation.directory / f"{HOSTILE_CONTROL}.pem")
         return Forger(HOSTILE_CONTROL, HOSTILE, key, incarnation)
 

@@ -1,6 +1,4 @@
-"""A child controller for hostile-input tests. It has a real key, makes real batches, and sends any frames that a test
-wants.
-"""
+"""A scripted child controller with a real key, which signs real batches and sends arbitrary frames."""
 
 from __future__ import annotations
 
@@ -79,7 +77,7 @@ class HostileChild:
         self.send(hello=sync_pb2.Hello(**{**right, **fields}))
 
     def begin(self) -> None:
-        """Handshake and comparison, as a child without any events, until events can be exchanged."""
+        """Completes the handshake and comparison as a child without events, so that events can be exchanged."""
         self.handshake()
         self.send(have_digests=sync_pb2.HaveDigests(last=True))
         self.send(have_positions=sync_pb2.HavePositions(last=True))
@@ -114,7 +112,7 @@ class Forger:
 
 
 def tampered_copy(batch: event_pb2.EventBatch, change: Callable[[event_pb2.EventBatch], None]) -> event_pb2.EventBatch:
-    """Returns a copy of a batch with a fault in it."""
+    """Returns a corrupted copy of a batch."""
     copy = _copy(batch)
     change(copy)
     return copy

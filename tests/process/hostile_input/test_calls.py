@@ -101,7 +101,7 @@ def _as_it_is(data: bytes) -> bytes:
 
 
 def _requests(method: MethodDescriptor) -> Iterator[Message]:
-    """Requests of a method with one field that is wrong; writes are only to be checked."""
+    """Builds requests that each have one invalid field. Writes are dry runs."""
     kind = message_factory.GetMessageClass(method.input_type)
 
     def request() -> Any:

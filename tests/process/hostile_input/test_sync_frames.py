@@ -86,7 +86,7 @@ def _skip_ahead(batch: event_pb2.EventBatch) -> None:
     [
         (_break_chain, "ack"),
         (_break_signature, "ack"),
-        # Under a good signature: damaged on the way, or of a log that was set back. Both sides look again.
+        # A valid signature implies corruption in transit or a log rollback, so both sides compare positions again.
         (_change_event, "goodbye"),
         (_garble_event, "goodbye"),
         (_leave_out_events, "goodbye"),

@@ -37,7 +37,7 @@ class Level:
     def __init__(self, directory: Path, above: Level | None = None) -> None:
         self._directory, self._above = directory, above
         self.sent_bytes = self.made = 0
-        #: The link is down once it has carried so many bytes.
+        #: The link goes down after transferring this many bytes.
         self.max_bytes = 2**40
         self.restart()
 

@@ -24,7 +24,7 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def socket(tmp_path: Path) -> AsyncIterator[str]:
-    """The socket of an agent whose controller is not there."""
+    """The event socket of an agent whose controller is unreachable."""
     path = tmp_path / "events.sock"
     async with running_agent(tmp_path / "state", "127.0.0.1:1", event_socket=str(path)):
         await until(path.exists)

@@ -98,7 +98,7 @@ async def test_check_passes_once_the_installed_agent_has_reached_a_controller(
         await until(lambda: "Connection refused" in check()[1])
         assert check()[0] == 1
         assert check()[1].startswith("disconnected for ")
-        # For an updater, a program that has reached a controller before passes during an outage.
+        # As an updater's check, this passes during an outage if the program has reached a controller before.
         monkeypatch.setenv("SOUVERIX_COMPONENT", "agent")
         assert check() == (0, "the agent is running and has connected to its controller")
 

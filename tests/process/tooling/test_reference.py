@@ -25,7 +25,7 @@ def generated_pages() -> dict[Path, str]:
 
 @pytest.fixture
 def reference() -> dict[Path, str]:
-    """The generated pages, at the places that they have in the site."""
+    """The generated pages, at their paths in the site."""
     return generated_pages()
 
 
@@ -54,7 +54,7 @@ def test_reference_matches_the_code_and_is_not_committed(reference: dict[Path, s
 
 
 def anchor_of(heading: str) -> str:
-    """A heading's anchor, as renderers of Markdown make it."""
+    """Returns a heading's anchor, as Markdown renderers generate it."""
     plain = re.sub(r"[`*]|\[([^\]]*)\]\([^)]*\)", r"\1", heading.strip().lower())
     return re.sub(r"[^\w\- ]", "", plain).replace(" ", "-")
 
@@ -65,7 +65,7 @@ def anchors_in(text: str) -> set[str]:
 
 
 def links_in(text: str) -> list[str]:
-    """The targets of links, but for those to other sites."""
+    """Returns the targets of all internal links."""
     text = re.sub(r"```.*?```|`[^`\n]*`", "", text, flags=re.DOTALL)
     inline = re.findall(r'(?<!\\)\]\((?!https?:)([^)\s]+)(?: "[^"]*")?\)', text)
     return inline + re.findall(r"^\[[^\]]+\]: (?!https?:)(\S+)", text, re.MULTILINE)

@@ -40,7 +40,7 @@ class TpmChannelHarness:
     in_file: ClientTls
 
     def channel(self) -> Any:
-        """gRPC's thread for the channel inherits from a daemon, so that a failed test cannot hang pytest."""
+        """Opens a channel whose gRPC thread is a daemon thread, so that a failed test cannot hang pytest."""
         tls = ClientTls.from_credentials(self.files.read(), self.in_file.server_name)
         return self.tpm.tpm.submit(lambda: open_blocking_channel(self.address, (), tls)).result()
 

@@ -15,13 +15,13 @@ from tests.process.console.stage import HARBOUR, NODE
 #: Elements without an end tag.
 _VOID = {"br", "col", "hr", "img", "input", "link", "meta", "wbr"}
 
-#: Elements whose text is not the console's own: the data of users, and the equal command line.
+#: Elements whose text is not the console's own: user data, and the equivalent command line.
 _DATA = {"code", "pre", "q", "script", "style", "textarea"}
 
-#: Parameters whose values make another kind of page.
+#: Parameters whose values select another kind of page.
 _VIEWS = {"by", "state", "colour", "outline", "selected", "export"}
 
-#: Pages to which only a form leads.
+#: Pages that are reachable only through a form.
 _ASKED = (
     "/find?q=RA",
     "/find?q=site",
@@ -36,7 +36,7 @@ _FORMS = ("create-policy", "undo-rollout", "keep-value", "approve-enrollment", "
 
 
 class Document(HTMLParser):
-    """A page, as far as the tests read it."""
+    """The parts of a parsed page that the tests need."""
 
     def __init__(self, response: httpx.Response, source: str = "") -> None:
         super().__init__()
@@ -84,9 +84,9 @@ class Document(HTMLParser):
 
 
 def crawl(http: httpx.Client) -> Iterator[Document]:
-    """Yields the pages that links lead to from the first screen.
+    """Yields the pages that are reachable from the start page.
 
-    It follows a link for a new path, or a new parameter of a path. Those that differ only in numbers count as one.
+    Follows only links with a new path, or a new parameter for a path. URLs that differ only in numbers count as one.
     """
     waiting = deque(("", http.base_url.join(path)) for path in ("/", *_ASKED))
     seen: set[tuple[str, str]] = set()
@@ -108,14 +108,14 @@ def _traits(url: httpx.URL) -> set[tuple[str, str]]:
 
 
 def samples(pages: Iterable[Document]) -> list[str]:
-    """Returns an address for each page of the console, and some of forms: those with the most kinds of elements."""
+    """Returns a sample URL for each console page and for some forms, choosing those with the most element types."""
     richest = sorted(pages, key=lambda document: -len(document.elements))
     left = {document.address: document.response.url.path for document in richest if document.elements}
     chosen = []
     for route in (*PAGES, *(f"/do/{form}" for form in _FORMS)):
         pattern = re.sub(r"{\w+}", "[^/]+", route)
-        found = [address for address, path in left.items() if re.fullmatch(pattern, path)]
-        assert found, f"no link leads to {route}"
-        chosen.append(found[0])
-        left = {address: path for address, path in left.items() if address not in found}
+        matches = [address for address, path in left.items() if re.fullmatch(pattern, path)]
+        assert matches, f"no link leads to {route}"
+        chosen.append(matches[0])
+        left = {address: path for address, path in left.items() if address not in matches}
     return chosen

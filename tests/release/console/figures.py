@@ -34,7 +34,7 @@ _LISTS = {"tokens": "ListJoinTokens"}
 
 
 class Figures:
-    """Has a method for each key of a figure, and for each list with a total. It takes the key's parameters."""
+    """Has one method per figure key and per list total. Each method takes the key's parameters."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -107,12 +107,12 @@ class Figures:
 
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
         fields = {"purl": purl, "version_range": version, "include_unknown": True}
-        found = self._ask("FindAffectedNodes", domain=domain, include_subtree=True, **fields).nodes
-        affected = sum(node.exposure == artifact_pb2.EXPOSURE_AFFECTED for node in found)
+        affected_nodes = self._ask("FindAffectedNodes", domain=domain, include_subtree=True, **fields).nodes
+        affected = sum(node.exposure == artifact_pb2.EXPOSURE_AFFECTED for node in affected_nodes)
         return {
             "affected": affected,
-            "unknown": len(found) - affected,
-            "not_affected": self.nodes(domain) - len(found),
+            "unknown": len(affected_nodes) - affected,
+            "not_affected": self.nodes(domain) - len(affected_nodes),
             "nodes": self.nodes(domain),
         }[field]
 
@@ -126,11 +126,13 @@ class Figures:
         return len(self._vulnerabilities(domain, node, include_suppressed=bool(show)))
 
     def vulnerability_count(self, domain: str, field: str, node: str = "") -> int:
-        found = self._vulnerabilities(domain, node, include_suppressed=True)
+        vulnerabilities = self._vulnerabilities(domain, node, include_suppressed=True)
         if state := {"undecided": "UNKNOWN_VERSION", "suppressed": "SUPPRESSED"}.get(field):
-            return sum(node.exposure == MESSAGES[f"EXPOSURE_{state}"] for node in found)
+            return sum(node.exposure == MESSAGES[f"EXPOSURE_{state}"] for node in vulnerabilities)
         severity = MESSAGES[f"VULNERABILITY_SEVERITY_{field.partition('_')[0].upper()}"]
-        return sum(vulnerability.severity == severity for vulnerability in found if vulnerability.affected_nodes)
+        return sum(
+            vulnerability.severity == severity for vulnerability in vulnerabilities if vulnerability.affected_nodes
+        )
 
     def gap(self, domain: str, reason: str) -> Any:
         gaps = self._ask("ListVulnerabilities", domain=domain, include_subtree=True).coverage.gaps
@@ -141,14 +143,14 @@ class Figures:
             listed = self._vulnerabilities(domain, "", include_suppressed=True)
             return next(getattr(vulnerability, field) for vulnerability in listed if vulnerability.id == id)
         fields = {"vulnerability": id, "include_unknown": True, "include_suppressed": True}
-        found = [row.exposure for row in self._rows("FindVulnerableNodes", domain, **fields)]
-        affected = found.count(artifact_pb2.EXPOSURE_AFFECTED)
-        suppressed = found.count(artifact_pb2.EXPOSURE_SUPPRESSED)
+        exposures = [row.exposure for row in self._rows("FindVulnerableNodes", domain, **fields)]
+        affected = exposures.count(artifact_pb2.EXPOSURE_AFFECTED)
+        suppressed = exposures.count(artifact_pb2.EXPOSURE_SUPPRESSED)
         return {
             "affected_nodes": affected,
             "suppressed": suppressed,
-            "unknown": len(found) - affected - suppressed,
-            "not_affected": self.nodes(domain) - len(found),
+            "unknown": len(exposures) - affected - suppressed,
+            "not_affected": self.nodes(domain) - len(exposures),
             "nodes": self.nodes(domain),
         }[field]
 
@@ -186,11 +188,11 @@ class Figures:
 
     def graph(self, domain: str, view: str, vertex: str, field: str = "", shade: str = "", colour: str = "") -> Any:
         reply = self._graph(domain, view)
-        found = next(other_vertex for other_vertex in reply.vertices if other_vertex.name == vertex)
+        match = next(other_vertex for other_vertex in reply.vertices if other_vertex.name == vertex)
         if field == "matching_node_count":
-            return found.matching_node_count
-        if found.HasField("group"):
-            nodes = found.group
+            return match.matching_node_count
+        if match.HasField("group"):
+            nodes = match.group
             total = self.nodes(domain, nodes.filter) if nodes.filter else nodes.node_count
         else:
             entry = next(entry for entry in reply.entries if entry.vertex == vertex)
@@ -201,7 +203,7 @@ class Figures:
         if not shade:
             return total
         colour = colour or dict(parse_qsl(view.removeprefix("?"))).get("colour", "connectivity")
-        counts = _count_shades(colour, nodes, found.rollout)
+        counts = _count_shades(colour, nodes, match.rollout)
         if shade == "other versions":
             common = reply.entries[0].domain.summary.versions.values[:4]
             return sum(counts.values()) - sum(counts.get(entry.value, 0) for entry in common)

@@ -40,7 +40,7 @@ CONSTANTS = {word for name in MESSAGES for word in re.findall(r"\w_([A-Z]{4,})$"
     "JSON",
 }
 
-#: An enum's value, an ISO time, a full resource name, a command, or what Python prints.
+#: An enum's value, an ISO time, a full resource name, a command, or a Python repr.
 FOR_MACHINES = re.compile(
     rf"\b([A-Z]+_[A-Z_]+|{'|'.join(CONSTANTS)})\b|\d\d-\d\d-\d\dT\d\d"
     r"|\b(domains|nodes|controllers)/\w|souverixctl|\['|\{'"
@@ -127,7 +127,7 @@ def test_every_number_matches_the_api(visit: Visit) -> None:
     wrong: list[tuple[str, Document]] = []
 
     def all_agree() -> bool:
-        """Reads a page again if it differs: the audit log, for one, has grown since."""
+        """Rereads a page that differs, because data such as the audit log may have grown."""
         expected = cache(Figures(visit.client).expected)
         wrong[:] = [
             (f"{key} is {expected(key)}, not {text}", page)
@@ -144,7 +144,7 @@ def test_every_number_matches_the_api(visit: Visit) -> None:
 
 
 def _read_again(http: httpx.Client, address: str) -> Document:
-    """A later page belongs to its list as it was. So the list is read again, from its first page to its last."""
+    """Rereads a whole list from its first page, because later pages reflect the list's earlier state."""
     url = httpx.URL(address)
     page = Document(http.get(url.copy_remove_param("page")))
     while "page" in url.params and (links := [a for a in page.links if re.search("[?&]page=", a)]):

@@ -269,7 +269,7 @@ def test_authority_transfer_of_a_disconnected_zone_waits_and_can_be_cancelled(st
     assert f"cancelled: {MINE}-control remains the master-of-record" in cancelled
 
 
-# A real machine joins by the line that the console shows, and its log is followed.
+# A real machine joins with the command that the console shows, and the console follows its log.
 
 
 def enrollment(stage: SampleFederation, node: str) -> enrollment_pb2.Enrollment:
@@ -323,7 +323,7 @@ def test_only_the_machines_that_were_shown_are_approved(stage: SampleFederation)
     page = http.get("/do/approve-enrollment", params={"name": [entry.name for entry in seen]})
     assert all(entry.key_fingerprint in page.text for entry in seen)
 
-    # Meanwhile, another machine asks under one of the names.
+    # Meanwhile, another machine requests enrollment under one of the names.
     assert "Rejected 1 machine" in person.do("reject-enrollment", name=seen[2].name)
     (stage.federation.directory / "till-3").rename(stage.federation.directory / "rejected")
     stage.request_enrollment(HARBOUR, "till-3")

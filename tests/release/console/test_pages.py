@@ -209,7 +209,7 @@ def test_audit_log_pages_and_export_include_every_entry(stage: SampleFederation)
     while following := links(pages[-1], "Next page"):
         pages.append(browser.get(following[0]))
     rows = rows_of(browser.get(links(pages[-1], "Export as CSV")[0]))
-    # Entries of other tests can still be on their way up.
+    # Entries from other tests may still be replicating upstream.
     assert PAGE_SIZE < len(entries) <= sum(page.text.count("<tr>") - 1 for page in pages) <= len(rows)
     assert {row["Outcome"] for row in rows} == {"allowed"}
     times = [row["Time"] for row in rows]

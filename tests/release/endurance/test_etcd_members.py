@@ -33,7 +33,7 @@ from tools.lab.waiting import wait_until
 DOMAIN = "global"
 QUOTA_BYTES = 16 * 1024 * 1024
 
-#: Writes that are waited for before and after each disturbance.
+#: The number of writes to wait for before and after each fault.
 SOME = 50
 
 
@@ -77,7 +77,7 @@ class Cluster:
         wait_until(lambda: not self._call(words, self.running).returncode, "room for a new member")
 
     def make_leader(self, member: EtcdProcess) -> None:
-        """Moves the leadership to a member. An election that comes in between makes a try fail."""
+        """Transfers leadership to a member. A concurrent election can make an attempt fail."""
 
         def try_once() -> bool:
             words = ("move-leader", self.id_of(member))
@@ -139,7 +139,7 @@ def federation(tmp_path: Path, cluster: Cluster) -> Iterator[LocalFederation]:
 
 
 def wait_for_writes(load: PolicyLoad) -> None:
-    """Waits until the load has got on."""
+    """Waits until the load has made progress."""
     before = len(load.acknowledged)
     wait_until(lambda: len(load.acknowledged) >= before + SOME, f"{SOME} writes more")
 
@@ -155,7 +155,7 @@ def check_client_errors(load: PolicyLoad) -> None:
 
 
 async def count_written(cluster: Cluster, federation: LocalFederation) -> Counter[str]:
-    """Returns how often the log has a policy, by the id of the request that wrote it."""
+    """Returns how many times each policy is in the log, by request ID."""
     access = EtcdAccess([member.endpoint for member in cluster.members])
     log = EtcdLog(access, federation.log_prefix(DOMAIN))
     try:
@@ -169,7 +169,7 @@ async def count_written(cluster: Cluster, federation: LocalFederation) -> Counte
 
 
 def check_writes(load: PolicyLoad, cluster: Cluster, federation: LocalFederation) -> None:
-    """Each acknowledged write is there, and none was made twice."""
+    """Checks that each acknowledged write was committed exactly once."""
     times = asyncio.run(count_written(cluster, federation))
     assert all(times[f"request-{policy}"] == 1 for policy in load.acknowledged)
     assert set(times.values()) == {1}
@@ -211,7 +211,7 @@ def test_permanently_lost_member_is_replaced_under_load(cluster: Cluster, load: 
     cluster.start_again(lost)
     lost.wait_until_serving()
     wait_for_writes(load)
-    # Without the new member, there is no majority from now on.
+    # Without the new member, there is no quorum from now on.
     cluster.kill(old)
 
 

@@ -51,7 +51,7 @@ TRANSFER_S = 50
 CONFIGURATION_BYTES = 60_000
 #: Random bytes in one policy of the zone's backlog.
 POLICY_BYTES = 40_000
-#: One when the links become slow, and one in the middle of a transfer.
+#: One disconnect when the links become slow, and one in the middle of a transfer.
 CUTS = 2
 PATIENCE_S = 400.0
 
@@ -203,7 +203,7 @@ def upload_from_afar(site: SlowLinkFederation) -> None:
 
 
 def send_backlog(site: SlowLinkFederation) -> None:
-    """The cut is that of the payload, which crosses the same link meanwhile."""
+    """Sends a backlog. The concurrent payload transfer on the same link causes the disconnect."""
     names = [f"backlog-{number}" for number in range(site.transfer_bytes // POLICY_BYTES)]
     with (
         site.transfer(ZONE, "request_bytes", len(names) * POLICY_BYTES),
@@ -276,7 +276,7 @@ def work_as_a_site(site: SlowLinkFederation) -> None:
 
 
 def test_all_data_arrives_with_few_retransmissions_and_accurate_connectivity_modes(tmp_path: Path) -> None:
-    """Both lines run at once, because each mostly waits."""
+    """Both link profiles run concurrently, because each mostly waits."""
 
     def run(line: Line) -> None:
         with running_site(tmp_path / str(line.bytes_per_s), line) as site:

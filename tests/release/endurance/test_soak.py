@@ -8,7 +8,7 @@ from tools.benchmarks.soak import run
 
 DURATION_S = 180.0
 
-#: The first half minute is too short to fill all caches, so a little more may be added than in half an hour.
+#: A 30 s warm-up does not fill all caches, so this allows more growth than the half-hour benchmark does.
 MOST_PERCENT = 6.0
 
 

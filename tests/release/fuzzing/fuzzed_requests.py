@@ -1,5 +1,6 @@
-"""Random requests: any message of the contract, made from its descriptor, sometimes with damaged bytes. Equal seeds
-and vocabularies give equal requests.
+"""Generates random API requests from their descriptors, sometimes with corrupted bytes.
+
+The same seed and vocabulary always produce the same requests.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from google.protobuf.message import Message
 #: Levels of nested messages that are filled. Documents (`Struct`) can be deeper, see `_nested`.
 MAX_LEVELS = 5
 
-#: More than a controller accepts. Making still more would take seconds, in which the calls of other methods expire.
+#: Exceeds a controller's limit. Generating more would take seconds, during which other calls would time out.
 MAX_REPEATED_BYTES = 8 * 1024 * 1024
 
-#: Number of words to remember for each field, from the controller's answers.
+#: Number of words to remember for each field, from the controller's responses.
 MAX_WORDS = 40
 
 #: Maximum length of a remembered word. Ids, names, tokens and digests are shorter.
@@ -76,7 +77,7 @@ class Vocabulary:
         self._learnt: dict[str, list[str]] = {}
 
     def learn(self, message: Message) -> None:
-        """Remembers the strings in an answer by field name. `next_page_token` is also used as `page_token`."""
+        """Remembers the strings in a response by field name. `next_page_token` is also used as `page_token`."""
         for field, value in message.ListFields():
             values = value if field.is_repeated else [value]
             if field.type == FieldDescriptor.TYPE_MESSAGE:
@@ -84,11 +85,11 @@ class Vocabulary:
                     for inner in values[:3]:
                         self.learn(inner)
             elif field.type == FieldDescriptor.TYPE_STRING:
-                held = self._learnt.setdefault(field.name.removeprefix("next_"), [])
+                known_values = self._learnt.setdefault(field.name.removeprefix("next_"), [])
                 for word in values[:3]:
-                    if word not in held and len(word) <= MAX_WORD_CHARACTERS:
-                        held.append(word)
-                        del held[:-MAX_WORDS]
+                    if word not in known_values and len(word) <= MAX_WORD_CHARACTERS:
+                        known_values.append(word)
+                        del known_values[:-MAX_WORDS]
 
     def word(self, rng: random.Random, field: str) -> str:
         """Returns a word that may fit a field."""
@@ -102,7 +103,7 @@ class RequestMaker:
     def __init__(self, rng: random.Random, vocabulary: Vocabulary) -> None:
         self._rng = rng
         self._vocabulary = vocabulary
-        #: True: the request contains only what an honest client might send, so it is processed further.
+        #: Whether the request is limited to what an honest client might send, so that it gets past validation.
         self._honest = False
 
     def request(self, kind: Descriptor) -> bytes:
@@ -115,16 +116,16 @@ class RequestMaker:
 
     def message(self, kind: Descriptor, level: int = 0) -> Any:
         """Returns a message with some of its fields set."""
-        made: Any = message_factory.GetMessageClass(kind)()
+        generated: Any = message_factory.GetMessageClass(kind)()
         if kind.full_name in _SPECIAL:
             if not self._honest:
-                _SPECIAL[kind.full_name](self._rng, made)
-            return made
+                _SPECIAL[kind.full_name](self._rng, generated)
+            return generated
         share = self._rng.choice((0.2, 0.5, 0.8)) if level == 0 else 0.4
         for field in kind.fields:
             if self._rng.random() < share:
-                self._set(made, field, level)
-        return made
+                self._set(generated, field, level)
+        return generated
 
     def _set(self, made: Any, field: Any, level: int) -> None:
         if _is_map(field):
@@ -233,7 +234,7 @@ _SPECIAL: dict[str, Callable[[random.Random, Any], None]] = {
 }
 
 
-# Bytes that are not a message, or not quite.
+# Malformed messages.
 
 
 def _varint(number: int) -> bytes:
@@ -280,9 +281,7 @@ def _unknown(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
 
 
 def _nested(rng: random.Random, kind: Descriptor, data: bytes) -> bytes:
-    """Returns a message field that is nested deeper than any honest client would do. Parsers stop at a hundred
-    levels.
-    """
+    """Returns an excessively nested message field. Parsers stop at 100 levels."""
     fields = [f.number for f in kind.fields if f.type == FieldDescriptor.TYPE_MESSAGE] or [1]
     inner = b""
     for _ in range(rng.choice((50, 98, 150, 3_000))):

@@ -38,19 +38,20 @@ REQUESTS = int(os.environ.get("SOUVERIX_FUZZ_REQUESTS", "90"))
 DOMAIN = "region-a"
 CHILD = "edge-zone-a1"
 
-#: A unary call that takes longer hangs. It waits behind a call of each other method, on a machine that may be loaded.
+#: A unary call that takes longer counts as hung. It queues behind a call to every other method, perhaps on a busy
+#: machine.
 HANG_S = DEADLINE_S
 
 #: A stream counts as accepted if it stays silent for this long.
 QUIET_S = 0.15
 
-#: The caller's deadline of one call in ten: the controller must bear being left alone.
+#: The deadline of one call in ten. The controller must tolerate abandoned calls.
 IMPATIENT_S = 0.01
 
 MAX_FRAMES = 5
 
 CLEAN = {
-    grpc.StatusCode.UNIMPLEMENTED,  # gRPC's own health service has a method that is not built
+    grpc.StatusCode.UNIMPLEMENTED,  # gRPC's health service has an unimplemented method.
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.NOT_FOUND,
     grpc.StatusCode.ALREADY_EXISTS,
@@ -148,7 +149,7 @@ class Fuzz:
             return
         timeout_s = timeout_s or (QUIET_S if method.server_streaming else HANG_S)
         if method.client_streaming:
-            # The asyncio client fails by itself where a stream ends while it writes.
+            # The asyncio client raises its own error if a stream closes during a write.
             await asyncio.to_thread(self._talk, path, requests, timeout_s)
             return
         stream = self._channel.unary_stream(path)(requests[0], timeout=timeout_s, metadata=PRINCIPAL)
@@ -193,7 +194,7 @@ def _shown(method: MethodDescriptor, data: bytes) -> str:
 
 
 async def fuzz(address: str, words: list[str], methods: list[MethodDescriptor], seed: int) -> Tally:
-    """Tries all methods beside one another."""
+    """Fuzzes all methods concurrently."""
     async with grpc.aio.insecure_channel(address) as channel:
         with grpc.insecure_channel(address) as blocking:
             run = Fuzz(channel, blocking, Vocabulary(words), seed)

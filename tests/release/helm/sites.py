@@ -83,8 +83,8 @@ class HelmSite:
     def wait_for_images(self, *images: str) -> None:
         def are_running() -> bool:
             pods = self.cluster.list_pods(self.name)
-            found = [(pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods]
-            return sorted(found) == [(image, "Running") for image in images]
+            pod_states = [(pod["spec"]["containers"][0]["image"], pod["status"]["phase"]) for pod in pods]
+            return sorted(pod_states) == [(image, "Running") for image in images]
 
         wait_until(are_running, f"the pods run {images}", WITHIN_S)
 

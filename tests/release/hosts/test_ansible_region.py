@@ -29,7 +29,7 @@ INSTALLED = ("ansible-core", "etcd-client", "etcd-server", "openssl", "python3-a
 #: Gathers the facts of each host once, instead of in all four runs.
 CACHE_FACTS = "export ANSIBLE_GATHERING=smart ANSIBLE_CACHE_PLUGIN=jsonfile ANSIBLE_CACHE_PLUGIN_CONNECTION=/tmp/facts"
 
-#: Prints a run of the playbook. From its first change on, one read follows the other, and none may fail.
+#: Prints a playbook run. Reads run continuously from its first change on, and none may fail.
 PLAY_AND_READ = """
 PYTHONUNBUFFERED=1 ansible-playbook -i hosts.yml region.yml > played 2>&1 &
 while kill -0 $! 2> /dev/null; do

@@ -49,7 +49,7 @@ with open("acknowledged", "a", buffering=1) as acknowledged:
 EOT
 """
 
-#: Gives a service the time that is in /etc/clock: "@" and a date, or "+0" for the true one.
+#: Fakes a service's clock according to /etc/clock: "@" and a date, or "+0" for the real time.
 FALSE_CLOCK = """
 [Service]
 Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1

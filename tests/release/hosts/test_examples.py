@@ -46,7 +46,7 @@ Hosts = dict[str, Machine]
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    # Only the image reaches a mirror.
+    # Only the image build can reach a package mirror.
     packing = "".join(f"cd /examples/{name}\n{steps[0]}" for name, steps in STEPS.items())
     addresses = {node: f"192.0.2.{number}" for number, node in enumerate(SITES, 1)}
     with remote_hosts(tmp_path, addresses, "curl", preparation=INSTALL + packing) as (_, machines):

@@ -23,7 +23,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "global"
-#: An etcd allots files of 64 MB to its own log, two of them at once.
+#: etcd preallocates two 64 MB WAL files.
 DISK_BYTES = {"sqlite": 12 * MIB, "embedded": 220 * MIB}
 
 #: The state of the node is reported twice a second, even if nothing has changed.
@@ -53,7 +53,7 @@ def disk(federation: LocalFederation, tmp_path: Path) -> Iterator[SmallDisk]:
 
 
 class Refusal(NamedTuple):
-    """A way in which the disk of the controller takes no writes."""
+    """A way to make the controller's disk unwritable."""
 
     begin: Callable[[], None]
     end: Callable[[], None]
@@ -207,7 +207,7 @@ def ping(client: Clients, node: str) -> None:
 
 
 def wait_for_report(client: Clients, node: str) -> None:
-    """Waits for a newer report than there is."""
+    """Waits for the next report."""
     request = node_pb2.GetNodeRequest(name=f"nodes/{node}")
 
     def reported_ms() -> int:

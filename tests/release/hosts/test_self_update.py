@@ -44,7 +44,7 @@ done
 """
 RESTART = "rm -f started; kill -USR1 $(cat supervisor); until [ -e started ]; do sleep 0.1; done"
 
-#: A check asks again for this long. Without it, a broken version would start a new Python each second.
+#: How long a health check retries. Without this, a broken version would start a new Python every second.
 CHECK_WAIT_S = 7
 
 #: The updates of all components may take this long on a loaded machine.
@@ -110,7 +110,7 @@ PYTHONPATH = "{home}/current"
         return path
 
     def begin(self, component: str, version: str) -> None:
-        """Installs a first version by hand, and starts it."""
+        """Installs the first version manually, and starts it."""
         home = self._directory / component
         release = home / "releases" / version
         release.mkdir(parents=True)
@@ -119,7 +119,7 @@ PYTHONPATH = "{home}/current"
         self._federation.start_program(component, ["/bin/sh", "-c", SUPERVISOR, "sh", str(home)])
 
     def begin_updating(self) -> None:
-        """Starts the process that updates the components. It outlives the agent."""
+        """Starts the updater service, which outlives the agent."""
         arguments = (str(self._settings), str(self._state_dir))
         command = [sys.executable, "-m", "souverix.node.updates", *arguments]
         self._federation.start_program("updates", command)
@@ -142,7 +142,7 @@ def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp
     ctl = Ctl.at(federation, TOP)
 
     def offer(version: str, *, starts: bool) -> None:
-        """Declares a version of all components, and desires it."""
+        """Publishes a version of all components, and makes it the desired version."""
         for component in COMPONENTS:
             path = str(host.archive(component, version, starts=starts))
             name = f"{TOP}/{component}-{version.replace('.', '-')}"
@@ -173,7 +173,7 @@ def test_souverix_updates_itself_and_rolls_back(federation: LocalFederation, tmp
     host.begin_updating()
     wait_until(lambda: " LIVE " in ctl.run("get", "node", NODE).out, "the agent")
 
-    # The command ends although its agent is restarted meanwhile.
+    # The command completes although its agent is restarted meanwhile.
     offer("1.1", starts=True)
     with ctl.start("command", "apply-desired", NODE, "--wait", "--ttl", "10m") as command:
         try:

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(900)
 PACKAGING = Path(__file__).resolve().parents[3] / "deploy"
 TOOLS = ("podman", "netavark", "aardvark-dns", "iptables", "mmdebstrap")
 
-# Networks of containers are made in a network namespace, so that nothing changes outside.
+# Container networks are created in a network namespace, so that the host is unaffected.
 PREPARE = """
 set -e
 mkdir -p /var/lib/containers
@@ -42,7 +42,7 @@ systemd-run --quiet --unit=containers --property=NetworkNamespacePath=/run/netns
 until [ -S /run/podman.sock ]; do sleep 0.1; done
 """
 
-#: Makes the volumes of a pod as Kubernetes does: they belong to root and to the pod's `fsGroup`.
+#: Creates a pod's volumes as Kubernetes does: they belong to root and to the pod's `fsGroup`.
 MAKE_VOLUMES = """
 set -e
 cd "$0"
@@ -138,7 +138,7 @@ def test_exporter_loads_its_kafka_client_and_owns_its_directory(machine: Machine
     machine.run("podman", "run", *options, "localhost/souverix", "sh", "-ec", script)
 
 
-@pytest.mark.usefixtures("compose")  # it has made keys
+@pytest.mark.usefixtures("compose")  # It creates the keys.
 def test_chart_pod_serves_and_creates_backups_under_any_user_id(machine: Machine, shared_dir: Path) -> None:
     where = ("podman", "volume", "inspect", "--format={{.Mountpoint}}", "souverix_global-config")
     keys = machine.run(*where).strip()

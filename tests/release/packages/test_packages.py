@@ -28,7 +28,7 @@ MAX_AGENT_KB = 105_000
 SERVICES = ("souverix-controller@zone", "souverix-node")
 CHECK = ("souverix-node", "status", "--check", "--state-dir", "/var/lib/souverix-node")
 
-#: The machine has the network of this one.
+#: The machine shares the host's network.
 ADDRESS = f"127.0.0.1:{free_port()}"
 
 CONTROLLER = """\
@@ -63,7 +63,7 @@ ln -sf /usr/bin/python3 bin/python
 echo "home = /usr/bin" >> pyvenv.cfg
 """
 
-#: Fails if a compiled module lacks a library, or if Python does not use the host's authorities and time zones.
+#: Fails if a compiled module lacks a library, or if Python does not use the host's CAs and time zones.
 CHECK_PYTHON = """
 import importlib, pathlib, site, ssl, sys, zoneinfo
 
@@ -172,7 +172,7 @@ def boot_machine(shared_dir: Path, *packages: str, root: Path = Path("/")) -> It
         for name in ("PYTHONPATH", "SSL_CERT_DIR", "SSL_CERT_FILE"):
             environment.delenv(name, raising=False)
         with Machine(shared_dir, *packages, root=root) as machine:
-            # In images for containers, it keeps packages from restarting services.
+            # In container images, this file prevents packages from restarting services.
             machine.run("rm", "--force", "/usr/sbin/policy-rc.d")
             yield machine
 
@@ -204,7 +204,7 @@ def is_healthy(machine: Machine) -> bool:
 
 
 def source_id(machine: Machine) -> str:
-    """The identity that the agent made for itself."""
+    """Returns the identity that the agent has generated."""
     status = machine.run("souverix-node", "status", "--json", "--state-dir", "/var/lib/souverix-node")
     (node,) = json.loads(status)
     return str(node["source"])
@@ -264,7 +264,7 @@ def test_packages_are_installed_upgraded_rolled_back_and_purged(machine: Machine
 
 
 def dependencies(packages: list[Path]) -> set[str]:
-    """The names of the packages of Debian that these depend on; of alternatives, the first."""
+    """Returns the Debian dependencies of these packages, choosing the first of any alternatives."""
     fields = [subprocess.check_output(["dpkg-deb", "--field", package, "Depends"]) for package in packages]
     return {part.split()[0] for part in b",".join(fields).decode().split(",")} - {*NAMES}
 

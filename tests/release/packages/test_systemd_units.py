@@ -24,7 +24,7 @@ AGENTS = [UNITS / "souverix-node.service", UNITS / "souverix-relay.service"]
 #: All but the service that installs software.
 RESTRICTED = sorted({*UNITS.glob("*.service")} - {UNITS / "souverix-updates.service"})
 
-#: Replaces a file as certificates, last seen heads and archives are: by another one beside it, which takes its place.
+#: Replaces a file by renaming a sibling over it, as is done for certificates, last seen heads and archives.
 REPLACE = """
 import sys
 from pathlib import Path
@@ -34,7 +34,7 @@ for directory in map(Path, sys.argv[1:]):
     write_file(directory / "identity.pem", b"new", private=True)
 """
 
-#: What `ProtectSystem=strict` does to a tree: it is read-only, but for some paths.
+#: Emulates `ProtectSystem=strict`, which makes a tree read-only except for some paths.
 SANDBOX = """
 set -e
 tree=$1; shift
@@ -56,7 +56,7 @@ def writable_by(unit: Path) -> list[str]:
 
 
 def write_in_sandbox(unit: Path, tree: Path, *directories: Path) -> subprocess.CompletedProcess[str]:
-    """Writes a file into directories of a machine, which `tree` stands for, from within the unit's sandbox."""
+    """Writes a file to a machine's directories from within the unit's sandbox. `tree` stands in for the machine."""
     writable = writable_by(unit)
     for path in (*writable, "/etc/souverix"):
         (tree / path.lstrip("/")).mkdir(parents=True, exist_ok=True)
@@ -80,7 +80,7 @@ def _namespaces() -> None:
 
 
 def load_example_config(tmp_path: Path) -> ControllerConfig:
-    """The example of a zone with the certificates that it shows as comments."""
+    """Loads the example zone configuration with its certificate settings uncommented."""
     text = (ROOT / "deploy" / "edge-zone.toml").read_text()
     file = tmp_path / "edge-zone.toml"
     file.write_text(re.sub(r"^# (?=\[(tls|ca)\]|directory|passphrase_file)", "", text, flags=re.MULTILINE))

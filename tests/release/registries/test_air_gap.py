@@ -156,7 +156,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.machine.run("podman", "run", "--detach", "--replace", *by_hand, f"{registry.address}/web:2.0")
     wait_until(lambda: gap.running() == "signed", "the signed image runs again", timeout_s=120)
 
-    # Of the next version, the shared layer does not travel. No controller demands a signature, but the node does.
+    # The next version's shared layer is not transferred. Only the node requires a signature.
     gap.carry(gap.zone, TOP)
     push("3.0", "unsigned")
     gap.root("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)

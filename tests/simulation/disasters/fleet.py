@@ -32,7 +32,7 @@ class DisasterFleet(Fleet):
         self.peers = self.controllers[:victim] + self.zones
         #: The peers that cannot reach the victim.
         self.offline: set[Controller] = set()
-        #: The zones that the administrator has given up.
+        #: The zones that the administrator has written off as stolen.
         self.stolen: set[Controller] = set()
         #: Called whenever the state of the victim's leader has changed.
         self.observe: Callable[[FederationState, Leader], None] = lambda *_: None

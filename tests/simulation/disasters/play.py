@@ -40,7 +40,7 @@ TWICE = 0.3
 
 
 def simulate_disaster(seed: int, *, verbose: bool = False) -> Statistics:
-    """Simulates the disaster of one seed, and returns its numbers. Raises `InvariantViolated`."""
+    """Simulates the disaster of one seed, and returns its statistics. Raises `InvariantViolated`."""
     fleet = DisasterFleet(World(seed, verbose=verbose))
     gc.disable()
     try:
@@ -86,7 +86,7 @@ class _Scenario:
         self._change_membership()
         self._restore(backups)
 
-        # The administrator may confirm at any point: before anyone is back, or when only the stolen zone is.
+        # The administrator may confirm at any point: before any peer has reconnected, or when only the stolen zone has.
         order = world.rng.sample(fleet.peers, len(fleet.peers))
         early = world.between(0, len(order))
         for peers in (order[:early], order[early:]):
@@ -151,7 +151,7 @@ class _Scenario:
         self._checks.restored_incarnation = backups[fleet.victim].incarnation
 
     def _review(self, positions: dict[StreamId, Position]) -> None:
-        """Admits the honest zones that are calling, and confirms the membership."""
+        """Admits the honest zones that are trying to connect, and confirms the membership."""
         fleet, administrator = self._fleet, self._administrator
         for zone in fleet.zones:
             if self._is_unknown(zone) and zone not in fleet.offline:

@@ -1,4 +1,4 @@
-"""The rollout invariants that hold when all controllers know everything. Each check raises `InvariantViolated`."""
+"""The rollout invariants that hold once all controllers are in sync. Each check raises `InvariantViolated`."""
 
 from __future__ import annotations
 

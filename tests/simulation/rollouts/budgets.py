@@ -61,7 +61,7 @@ class Budgets:
             )
 
     def check_at_rest(self, statuses: Iterable[rollout_pb2.Rollout]) -> None:
-        """Checks that only nodes in trouble still hold slots, and ends the exceptions."""
+        """Checks that only nodes in trouble still hold slots, and ends the budget exceptions."""
         rollouts, nodes = self._rollouts, self._rollouts.nodes.values()
         if rollouts.may_have_lost_writes and rollouts.has_recent_faults:
             self.exempt.update(nodes)

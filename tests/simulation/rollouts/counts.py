@@ -110,7 +110,7 @@ class RolloutCounts:
             self._require(not {"succeeded", "ready"} <= states, "I19", "it has stalled")
 
     def _is_true(self, twin: Twin) -> bool:
-        """I24: returns whether an online node is what it is counted as."""
+        """I24: returns whether an online node is really in the state in which it is counted."""
         rollouts, node, state = self._rollouts, twin.node, self._states[twin.node]
         if self._run.is_job:
             if state in FAILED:

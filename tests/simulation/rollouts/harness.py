@@ -88,7 +88,7 @@ class Rollouts:
         return {policy: pin for policy in known if (pin := node.pinned_revision(policy.name))}
 
     def specs(self, revisions: dict[Policy, str]) -> dict[Policy, policy_pb2.PolicySpec | None]:
-        """Returns what users wrote as some revisions."""
+        """Returns the specs that users wrote for the given revisions."""
         return {policy: self.edits[policy][revision].spec for policy, revision in revisions.items()}
 
     def find_unbudgeted_values(self, state: FederationState, domain: str, node: Node, step: str) -> Spec:

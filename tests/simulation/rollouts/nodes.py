@@ -58,7 +58,7 @@ class Component:
         return kept | values_of(part.target_version, part.document, part.updater)
 
     def runs(self, values: Values) -> bool:
-        """Returns whether the component is healthy and has some values, which may leave out the version."""
+        """Returns whether the component is healthy and has the given values, which may omit the version."""
         return not self.is_down and self.values == {VERSION: self.values[VERSION]} | values
 
     def has_failed(self, values: Values, step: str = "") -> bool:
@@ -67,7 +67,7 @@ class Component:
 
 
 class Update(NamedTuple):
-    """Components that change together and fall back together."""
+    """Components that change together and roll back together."""
 
     parts: dict[str, action_pb2.ResolvedComponent]
     targets: Spec
@@ -118,7 +118,7 @@ class Node:
         return any(component.is_down for component in self.components.values())
 
     def receive(self, delivered: action_pb2.ResolvedConfig) -> None:
-        """Accepts the state to maintain."""
+        """Accepts a new desired state."""
         if delivered.offline_components:
             delivered = deepcopy(delivered)
             for name in delivered.offline_components:
@@ -168,7 +168,7 @@ class Node:
         self._rollouts.notify_controller(self)
 
     def repair(self) -> None:
-        """An operator brings failed components back up, and has the agent forget its failed updates."""
+        """Restarts failed components and clears the agent's failed updates, as an operator would."""
         for component in self.components.values():
             component.is_down, component.broken_by = False, ""
             component.failures.clear()

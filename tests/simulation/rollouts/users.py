@@ -453,10 +453,10 @@ class Users:
 
         def decide(proposal: Proposal) -> None:
             me = proposal.identity
-            place = proposal.state.authority.decide_write(me.controller, me.domain, domain, link_up=not at).route
-            if place is WriteRoute.FORWARD:
+            route = proposal.state.authority.decide_write(me.controller, me.domain, domain, link_up=not at).route
+            if route is WriteRoute.FORWARD:
                 raise WrongState(f"another controller is the master-of-record of {domain}")
-            write(WriteContext(proposal, AUTHOR, place is WriteRoute.LOCAL_UNCONFIRMED))
+            write(WriteContext(proposal, AUTHOR, route is WriteRoute.LOCAL_UNCONFIRMED))
 
         def done(value: None, error: Exception | None) -> None:
             if error is not None and tries > 1:

@@ -58,7 +58,7 @@ class Waves:
         self._borrowed = defaultdict[tuple[str, str], set[str]](set)
 
     def note_rest(self) -> None:
-        """Records that all connected controllers know the same."""
+        """Records that all connected controllers are in sync."""
         self._unchanged_nodes = set(self._rollouts.nodes)
         self._partitioned, self._changed_policies = set(self._rollouts.partitioned), set()
 
@@ -190,7 +190,7 @@ class _RevisionView:
             )
 
     def _has_evidence(self, wave: int, nodes: Iterable[Node]) -> bool:
-        """Returns whether enough of some nodes have really soaked the revision in a wave."""
+        """Returns whether enough of the given nodes have really soaked the revision in a wave."""
         edit = self._edit
         # Until all domains have reported, a node that has moved can be counted in each of them.
         soaked_count = sum(

@@ -155,7 +155,7 @@ class _StolenReplica(Replica):
 
 
 class _UntrustingEnd(Endpoint):
-    """An end of the thief's connection, on which rejections and protocol errors are no bugs."""
+    """An end of the thief's connection, on which rejections and protocol errors are expected."""
 
     def _may_be_refused(self, stream: StreamId, batch: event_pb2.EventBatch) -> bool:
         return True

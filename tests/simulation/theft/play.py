@@ -62,7 +62,7 @@ MAX_TRIES, RETRY_MS = 200, 100
 
 
 def simulate_theft(seed: int, *, verbose: bool = False) -> Statistics:
-    """Simulates the theft of one seed, and returns its numbers. Raises `InvariantViolated`."""
+    """Simulates the theft of one seed, and returns its statistics. Raises `InvariantViolated`."""
     world = World(seed, verbose=verbose)
     parents, victim = world.rng.choice(THEFTS)
     fleet = Fleet(world, parents)
@@ -149,7 +149,7 @@ class _Scenario:
         world.after(FAULTY_MS, mix.faults.heal)
 
     def _publish(self) -> None:
-        """The root writes a run of two prunable events, which a stolen region may have to forward."""
+        """The root writes a batch of two prunable events, which a stolen region may have to forward."""
 
         def write(proposal: Proposal) -> None:
             for node in ("nodes/a", "nodes/b"):

@@ -35,7 +35,7 @@ class TheftRecord:
     subtree: set[str] = field(default_factory=set)
     #: The streams in which the thief has signed events.
     streams: set[StreamId] = field(default_factory=set)
-    #: The streams of other writers in which the thief has altered a run.
+    #: The streams of other writers in which the thief has altered a batch.
     altered_streams: set[StreamId] = field(default_factory=set)
     #: The citations that the thief has forged.
     claims: list[tuple[Key, Dot]] = field(default_factory=list)
@@ -64,7 +64,7 @@ class TheftObserver:
         return self._kept is not None
 
     def note_stored(self, writes: Iterable[Write | None]) -> None:
-        """Notes that a run has been added to its stream."""
+        """Records that a batch has been added to its stream."""
         if self._kept is not None:
             self._stored_late |= {write.principal for write in writes if write} - self._kept
 

@@ -10,7 +10,7 @@ CASES = Path(__file__).parents[2] / "advisory_cases"
 
 
 def read_case(name: str) -> bytes:
-    """Returns a file of the cases, such as "osv-withdrawn"."""
+    """Returns a case file, such as "osv-withdrawn"."""
     return (CASES / f"{name}.json").read_bytes()
 
 

@@ -1,4 +1,4 @@
-"""Archives of advisories, and their import."""
+"""Builds and imports advisory archives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signers of releases, and the pins that name them."""
+"""Release signers and their pins."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Signer:
         return str(file)
 
     def pinned(self, *components: str, signs_pins: bool = False) -> str:
-        """Returns the signer's section of pins."""
+        """Returns the signer's section of a pins file."""
         return pin_section(self.name, self.public_pem, *components, signs_pins=signs_pins)
 
     def statement(
@@ -48,13 +48,13 @@ class Signer:
         return self.key.sign(hashed, ec.ECDSA(Prehashed(hashes.SHA256())))
 
     def signature(self, digest: str) -> bytes:
-        """Returns that signature as a node gets it."""
+        """Returns the signature in the form that a node receives."""
         encoded = base64.b64encode(self.raw_signature(digest)).decode()
         return json.dumps({"messageSignature": {"signature": encoded}}).encode()
 
 
 def pin_section(name: str, public_pem: str, *components: str, signs_pins: bool = False) -> str:
-    """Returns the section of pins for a key."""
+    """Returns a key's section of a pins file."""
     return (
         f"[signers.{name}]\ncomponents = {json.dumps(components)}\nsigns_pins = {json.dumps(signs_pins)}\n"
         f'public_key = """{public_pem}"""\n'
@@ -62,13 +62,13 @@ def pin_section(name: str, public_pem: str, *components: str, signs_pins: bool =
 
 
 def pins_text(*sections: str, name: str = "plant", **settings: object) -> str:
-    """Returns the text of pins."""
+    """Returns the content of a pins file."""
     lines = (f"{key} = {json.dumps(value)}\n" for key, value in {"name": name, **settings}.items())
     return "".join((*lines, *sections))
 
 
 def rotation(text: str, signers: Sequence[Signer]) -> bytes:
-    """Returns pins with the signatures of some signers."""
+    """Returns pins signed by the given signers."""
     document = b""
     for signer in signers:
         others = read_envelope(document).signatures if document else ()

@@ -18,12 +18,12 @@ def tar_of(content: bytes, form: int = tarfile.PAX_FORMAT, name: str = "program"
 
 
 def release(number: int, size_bytes: int = 1024 * 1024) -> bytes:
-    """Returns a release. Only a delta makes it smaller: its content is random."""
+    """Returns a release with incompressible content, so that only a delta can reduce its size."""
     return tar_of(random.Random(number).randbytes(9000) + random.Random(0).randbytes(size_bytes))
 
 
 def application(name: str, version: str, updater: str = "files", **variables: str) -> bytes:
-    """Returns a release that a policy can add. It notes its starts and stops in `calls`, beside its directory."""
+    """Returns a release that a policy can add. It records its starts and stops in `calls`, next to its directory."""
     for variable, word in (("RESTART", "start"), ("STOP", "stop")):
         variables[variable] = f"echo {word} {name} {version} >> ../calls"
     lines = [f'component = "{name}"', f'updater = "{updater}"', "[environment]"]

@@ -106,7 +106,7 @@ class Context:
             self.responses.put_nowait(None)
 
     def give_up(self, status: Status) -> None:
-        """Ends the call, although its handler may still run."""
+        """Aborts the call. Its handler may still be running."""
         self.end(status)
         self.task.cancel()
 
@@ -217,7 +217,7 @@ class MemoryServer(grpc.aio.Server):
         await asyncio.gather(*self._calls, return_exceptions=True)
 
     def begin(self, method: str, context: Context) -> None:
-        """Serves a call in its own context, as calls from another process."""
+        """Serves a call in its own context, as if it came from another process."""
         variables = contextvars.Context()
         variables.run(current_machine.set, self.machine)
         context.task = asyncio.get_running_loop().create_task(
@@ -241,8 +241,8 @@ class MemoryServer(grpc.aio.Server):
 
     async def _handler(self, details: CallDetails) -> Any:
         async def find(details: Any) -> Any:
-            found = (handlers.service(details) for handlers in self._handlers)
-            return next(filter(None, found), None)
+            candidates = (handlers.service(details) for handlers in self._handlers)
+            return next(filter(None, candidates), None)
 
         for interceptor in reversed(self._interceptors):
             find = partial(interceptor.intercept_service, find)
@@ -269,7 +269,7 @@ class MemoryLink:
         _servers[self.address] = self
 
     def begin(self, method: str, context: Context) -> None:
-        """Passes a call on to the server, which must run."""
+        """Forwards a call to the server, which must be running."""
         _servers[self.target].begin(method, context)
         self._calls.append(context)
 
@@ -319,9 +319,7 @@ async def _answer(handler: Any, context: Context) -> None:
 
 
 class MemoryChannel:
-    """The part of `grpc.aio.Channel` that stubs need. A call goes to the server that has the address when the call
-    begins.
-    """
+    """The subset of `grpc.aio.Channel` that stubs need. The address is resolved when each call starts."""
 
     def __init__(
         self, address: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials | None = None
@@ -413,11 +411,11 @@ class MemoryChannel:
             wait_for_ready: bool | None = None,
         ) -> Call:
             context = self._open_call(method, tuple(metadata or ()), timeout)
-            made = Call(context, request_serializer or bytes, response_deserializer or bytes)
-            self._calls.add(made)
+            new_call = Call(context, request_serializer or bytes, response_deserializer or bytes)
+            self._calls.add(new_call)
             if not context.done():
-                made.begin(requests, timeout)
-            return made
+                new_call.begin(requests, timeout)
+            return new_call
 
         return call
 
@@ -467,7 +465,7 @@ class Call:
         if data is not None:
             return self._parse(data)
         self._context.responses.put_nowait(None)
-        await self._raise_refusal()
+        await self._raise_for_status()
         return grpc.aio.EOF
 
     async def write(self, request: Any) -> None:
@@ -478,7 +476,7 @@ class Call:
         await asyncio.sleep(0)
 
     async def done_writing(self) -> None:
-        """Ends the requests."""
+        """Half-closes the call."""
         self._context.requests.put_nowait(None)
 
     def cancel(self) -> bool:
@@ -507,7 +505,7 @@ class Call:
     async def details(self) -> str:
         return (await asyncio.shield(self._context.ended)).details
 
-    async def _raise_refusal(self) -> None:
+    async def _raise_for_status(self) -> None:
         if self._cancelled:
             raise asyncio.CancelledError
         code, details, trailing = await asyncio.shield(self._context.ended)

@@ -1,4 +1,4 @@
-"""Controllers in memory for unit tests: real state, proposals and Ed25519 keys, and a log in memory."""
+"""In-memory controllers for unit tests, with real state, proposals and Ed25519 keys."""
 
 from __future__ import annotations
 
@@ -195,7 +195,7 @@ class MemoryController:
         raise AssertionError(f"the state does not stand after {MAX_REPLAYS} folds")
 
     def rotate_root(self, new: Ed25519Signer, old: Ed25519Signer | None = None) -> None:
-        """Replaces the root key. `old` is the present one, by default the first."""
+        """Replaces the root key. `old` is the current key, by default the first."""
         roots = self.state.keys.roots
         old = old or self.root_signer
         self.state_rotation(sign_rotation(roots.rotations, roots.genesis_hash, old, new))
@@ -252,7 +252,7 @@ class MemoryController:
         self.submit(lambda p: p.write(domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"))
 
     def start_next_incarnation(self) -> None:
-        """Continues with the next incarnation and the present key."""
+        """Continues with the next incarnation and the current key."""
         incarnation = self.state.get_own_incarnation()
         self.identity = Identity(self.name, self.identity.domain, incarnation)
 
@@ -301,7 +301,7 @@ def root_controller(name: str = "global-control") -> MemoryController:
 def child_controller(
     parent: MemoryController, name: str, domain: str, autonomy: authority_pb2.Autonomy | None = None
 ) -> MemoryController:
-    """Returns a controller whose domain its parent has declared, after it has received that."""
+    """Returns a child controller that has received its domain's declaration from its parent."""
     child = MemoryController(name, domain, parent.root_signer)
     parent.declare(domain, parent.identity.domain, child, autonomy=autonomy)
     child.receive_from(parent)

@@ -1,4 +1,4 @@
-"""A store in memory for tests: subjects as packed bytes, and the parts of snapshots."""
+"""An in-memory store for tests, which holds packed subjects and snapshot parts."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class MemoryStore:
         self._dirty.update((key.domain, key.subject) for key in applied.keys)
 
     def store(self, cools: Callable[[], bool] = lambda: False) -> None:
-        """Stores changes. `cools` decides for each subject whether it is moved out of memory."""
+        """Stores changes. `cools` decides for each subject whether it is evicted from memory."""
         assert self._state is not None
         assert self._recorder is not None
         changed = self._recorder.collect_changes()
@@ -137,7 +137,7 @@ def state_contents(state: FederationState) -> dict[str, object]:
     """Returns the content of a state in a form that can be compared."""
     return {
         "table": dict(state.table.items()),
-        "subjects": {kind: sorted(held) for kind, held in state.table.subjects.items()},
+        "subjects": {kind: sorted(subjects) for kind, subjects in state.table.subjects.items()},
         "domains": {s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()},
         "streams": {
             stream: (

@@ -65,12 +65,12 @@ class WebhookReceiver(_Receiver):
         self.status = 204
         #: (id, type, id of the item) of each accepted message, in order.
         self.accepted: list[tuple[str, str, str]] = []
-        #: The bodies of all valid messages, also of rejected ones.
+        #: The bodies of all valid messages, including rejected ones.
         self.bodies: list[Any] = []
 
     @property
     def url(self) -> str:
-        """Where it listens."""
+        """The receiver's URL."""
         return f"http://127.0.0.1:{self.port}/hook"
 
     def _new_server(self) -> socketserver.BaseServer:
@@ -88,7 +88,7 @@ class WebhookReceiver(_Receiver):
         return ThreadingHTTPServer(("127.0.0.1", self.port), Handler)
 
     def take(self, headers: Any, body: bytes) -> int:
-        """Returns the status for a message."""
+        """Handles a message, and returns the HTTP status."""
         id_, time = headers["webhook-id"], headers["webhook-timestamp"]
         digest = hmac.new(self.secret, f"{id_}.{time}.".encode() + body, hashlib.sha256).digest()
         wanted = f"v1,{base64.b64encode(digest).decode()}"
@@ -103,7 +103,7 @@ class WebhookReceiver(_Receiver):
 
 
 class SyslogReceiver(_Receiver):
-    """Reads syslog over TCP, or over TLS, with the length before each message."""
+    """Reads length-prefixed syslog messages over TCP or TLS."""
 
     def __init__(self, tls: ssl.SSLContext | None = None) -> None:
         super().__init__()
@@ -114,7 +114,7 @@ class SyslogReceiver(_Receiver):
 
     @property
     def address(self) -> str:
-        """Where it listens."""
+        """The listen address."""
         return f"127.0.0.1:{self.port}"
 
     def entries(self) -> list[Any]:

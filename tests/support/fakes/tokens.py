@@ -64,7 +64,7 @@ class Provider:
         without: str = "",
         **claims: Any,
     ) -> str:
-        """Returns the token of a user. `claims` replace the defaults; `without` leaves one out."""
+        """Returns a user token. `claims` override the defaults, and `without` omits a claim."""
         now = at or datetime.now(UTC)
         all_claims = {
             "iss": ISSUER,

@@ -1,4 +1,4 @@
-"""A Kubernetes API server without hosts: it checks and stores objects, and starts nothing."""
+"""A Kubernetes API server without nodes. It validates and stores objects, but runs no pods."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TENANT = "tenant"
 
 
 def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory: Path) -> str:
-    """Returns the server's URL when it is ready. `TOKEN` has all rights."""
+    """Returns the server's URL when it is ready. `TOKEN` has all permissions."""
     etcd = EtcdProcess(start_process, etcd_binary, directory / "etcd")
     etcd.start()
     key, port = directory / "accounts.key", free_port()
@@ -42,7 +42,7 @@ def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory
     ready = ("curl", "--silent", "--fail", "--insecure", "--header", f"Authorization: Bearer {TOKEN}")
 
     def is_ready() -> bool:
-        # The server makes its namespaces in the background, and may be ready before that.
+        # The server creates its namespaces in the background, and may be ready before that.
         return all(
             subprocess.run([*ready, f"{address}/{path}"], capture_output=True).returncode == 0
             for path in ("readyz", "api/v1/namespaces/default")

@@ -106,7 +106,7 @@ class EtcdProcess:
         self.wait_until_serving()
 
     def launch(self) -> None:
-        """Starts etcd without waiting: the first of several members serves only when there is a second one."""
+        """Starts etcd without waiting, because a cluster's first member cannot serve until there is a quorum."""
         command = [*self._command, f"--data-dir={self.data}", *self._cluster]
         self._running = self._starter(f"etcd-{self.name}", command)
 
@@ -129,7 +129,7 @@ class EtcdProcess:
         self._running.pause()
 
     def resume(self) -> None:
-        """Continues after `pause`."""
+        """Resumes etcd after `pause`."""
         assert self._running is not None
         self._running.resume()
 

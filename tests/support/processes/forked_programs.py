@@ -1,7 +1,7 @@
 """Forks Souverix programs from a process that has already imported them, because imports dominate startup time.
 
 A forked program is a process like any other: it has its own pid, environment, log and exit status, and obeys signals.
-`tests/unit/controller/test_app.py` starts programs from the beginning.
+`tests/unit/controller/test_app.py` starts programs without the fork server.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DEADLINE_S = 120.0
 
 _PR_SET_PDEATHSIG = 1
 
-#: Constants of modules that programs get from now on, by full name. Tests shorten intervals with `monkeypatch.setitem`.
+#: Module constant overrides for new programs, by qualified name. Tests shorten intervals with `monkeypatch.setitem`.
 CONSTANTS: dict[str, float] = {}
 
 _context = multiprocessing.get_context("forkserver")
@@ -64,7 +64,7 @@ class ForkedProcess:
         if self.poll() is None:
             try:
                 os.kill(self.pid, number)
-            except ProcessLookupError:  # it has just ended, and its exit status is on the way
+            except ProcessLookupError:  # The process has just exited, and its status has yet to arrive.
                 self.wait(DEADLINE_S)
 
     def terminate(self) -> None:
@@ -135,7 +135,7 @@ def _become(
         # The module sets this on import, but that was in the fork server. gRPC's fork handlers can hang a controller.
         os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     sys.argv = [module, *arguments]
-    sys.orig_argv = [sys.executable, "-P", "-m", module, *arguments]  # with which an agent restarts
+    sys.orig_argv = [sys.executable, "-P", "-m", module, *arguments]  # An agent restarts with these.
     for name, value in constants.items():
         owner, _, constant = name.rpartition(".")
         assert hasattr(sys.modules[owner], constant), name

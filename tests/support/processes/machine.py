@@ -1,8 +1,8 @@
 """An isolated machine, built from Linux namespaces, for tests that install software or start services.
 
-It has the files of this machine, or another root. Its changes to them are kept apart, and its processes and mounts end
-with it. It runs a real systemd, and has the network of this machine, or an address in a network of several. All this
-needs root permissions.
+The machine sees the host's files or another root file system, and its changes go to an overlay. Its processes and
+mounts are removed when it stops. It runs a real systemd, and uses either the host's network or an address in a
+`Network`. Requires root.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Self
 from tools.lab.waiting import wait_until
 
 START_WITHIN_S = 300.0
-"""Without packages, it takes a second. Their download takes longer."""
+"""Startup takes a second, plus the time to download any packages."""
 
 CLONE_NEWNET = 0x40000000
 """From <sched.h>. Python 3.12 has `os.setns`."""
@@ -109,7 +109,7 @@ class Network:
         self._ip(address, f"address add {address}/24 dev eth0")
 
     def take(self, address: str) -> None:
-        """Leaves a namespace without its address."""
+        """Removes an address from its namespace."""
         self._ip(address, "address flush dev eth0")
 
     def call(self, address: str, action: Callable[[], None]) -> None:
@@ -128,10 +128,10 @@ class Network:
 
 
 class Machine:
-    """A machine with Debian packages that are installed when it starts. It shares one directory with this machine.
+    """A machine that installs Debian packages at startup, and shares one directory with the host.
 
-    `network` is a namespace. With `disk`, its changes are kept in that directory: it can be started again, or be the
-    `image` from which others begin. A machine with an image starts the services that are enabled.
+    `network` is a network namespace. With `disk`, changes persist in that directory, so the machine can be restarted or
+    serve as another machine's `image`. A machine with an image starts its enabled services.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class Machine:
 
     def power_on(self) -> None:
         """Starts the machine, and waits until its systemd answers."""
-        # Its systemd manages the processes below this control group.
+        # The machine's systemd manages this cgroup's subtree.
         self._group = Path(tempfile.mkdtemp(prefix="souverix-test-", dir=control_groups()))
         network = os.open(self._network, os.O_RDONLY) if self._network else None
         with self._log.open("wb") as log:
@@ -208,13 +208,13 @@ class Machine:
 
     @property
     def enter(self) -> tuple[str, ...]:
-        """The words before a command that runs it within the machine."""
+        """The prefix that runs a command inside the machine."""
         (init,) = list_children(self._process.pid)
         return "nsenter", "--all", f"--target={init}"
 
     @property
     def root(self) -> Path:
-        """Where this machine sees its files."""
+        """The machine's root directory, as seen from the host."""
         (init,) = list_children(self._process.pid)
         return Path(f"/proc/{init}/root")
 
@@ -236,7 +236,7 @@ class Machine:
         return done.stdout
 
     def write(self, path: str, text: str) -> None:
-        """Writes a file of the machine, with its directory."""
+        """Writes a file in the machine, and creates its directory if needed."""
         self.run("sh", "-c", 'mkdir -p "$(dirname "$0")" && printf %s "$1" > "$0"', path, text)
 
     def change_boot_id(self) -> None:
@@ -249,13 +249,13 @@ class Machine:
 
 
 def control_groups() -> Path:
-    """Returns where version 2 of the control groups is mounted."""
+    """Returns the cgroup v2 mount point."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     return next(Path(where) for _, where, kind, *_ in mounts if kind == "cgroup2")
 
 
 def is_populated(group: Path) -> bool:
-    """Returns whether a control group or one below it has processes."""
+    """Returns whether a cgroup or any of its descendants has processes."""
     return "populated 1" in group.joinpath("cgroup.events").read_text()
 
 

@@ -1,4 +1,4 @@
-"""The shell in which an operator runs the commands of the docs, as they are written."""
+"""A shell that runs the documentation's commands verbatim, as an operator would."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations

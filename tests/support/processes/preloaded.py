@@ -27,6 +27,6 @@ for library in LIBRARIES:
     import_module(library)
 # A controller builds the validator for the first SBOM of an agent. That takes as long as four starts.
 read_sbom(b'{"bomFormat": "CycloneDX", "specVersion": "1.6", "components": [{"type": "library", "name": "a"}]}')
-# A collection in a forked process would copy every page that holds one of these objects.
+# Garbage collection in a forked process would copy every page that holds one of these objects.
 gc.freeze()
 gc.enable()

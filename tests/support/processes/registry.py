@@ -19,7 +19,7 @@ from tools.lab.layers import layer
 
 ARCHITECTURES = ("amd64", "arm64")
 
-#: Packages in each signed image. With them, syft's attestation is larger than an envelope in the log may be.
+#: The number of packages per signed image, enough for syft's attestation to exceed the log's envelope size limit.
 PACKAGES = 65
 
 _ACCEPT = {"Accept": ", ".join(oci.INDEX_TYPES + oci.MANIFEST_TYPES)}
@@ -34,7 +34,7 @@ def run(*command: str | Path, home: Path) -> str:
 
 
 class Registry:
-    """The registry of the CNCF's Distribution 2.8. `storage` may be that of another one; `settings` are added."""
+    """A CNCF Distribution 2.8 registry. `storage` may be shared with another, and `settings` extend the defaults."""
 
     def __init__(self, program: Path, start: ProcessStarter, storage: Path, **settings: Mapping[str, Any]) -> None:
         port = free_port()
@@ -55,7 +55,7 @@ class Registry:
         return f"{self.address}/{repository}@{digest}"
 
     def file_of(self, digest: str) -> Path:
-        """Where the registry keeps a blob."""
+        """Returns a blob's path in the registry's storage."""
         digits = digest.partition(":")[2]
         return self.storage / "docker/registry/v2/blobs/sha256" / digits[:2] / digits / "data"
 
@@ -79,15 +79,15 @@ class Registry:
                 self._push(client, blobs, entry.digest, entry.digest)
         else:
             for blob in (document.config, *document.layers):
-                place = httpx.URL(client.post("blobs/uploads/").headers["Location"])
-                place = place.copy_add_param("digest", blob.digest)
-                client.put(place, content=blobs[blob.digest]).raise_for_status()
+                upload_url = httpx.URL(client.post("blobs/uploads/").headers["Location"])
+                upload_url = upload_url.copy_add_param("digest", blob.digest)
+                client.put(upload_url, content=blobs[blob.digest]).raise_for_status()
         kind = {"Content-Type": document.media_type}
         client.put(f"manifests/{name}", content=blobs[digest], headers=kind).raise_for_status()
 
 
 class Cosign:
-    """cosign 2 and 3, with one new key. `programs` has them by major version."""
+    """cosign 2 and 3, with one new key. `programs` maps each major version to its binary."""
 
     def __init__(self, programs: Mapping[int, Path], directory: Path) -> None:
         self._programs = programs
@@ -104,7 +104,7 @@ class Cosign:
         self.run(major, "sign", *self._offline(major), *options, reference)
 
     def attest(self, reference: str, major: int, kind: str, predicate: Path) -> None:
-        """Attaches an attestation. `kind` is such as cyclonedx, spdxjson or slsaprovenance1."""
+        """Attaches an attestation. `kind` is a type such as cyclonedx, spdxjson or slsaprovenance1."""
         options = (*self._offline(major), f"--type={kind}", f"--predicate={predicate}")
         self.run(major, "attest", *options, reference)
 

@@ -14,7 +14,7 @@ BUILT = Path(__file__).parents[3] / "build" / "packages"
 
 OPERATOR, OPERATOR_ADDRESS = "operator", "192.0.2.100"
 
-#: What the project's packages depend on, and SSH. The machines' network does not lead to a mirror.
+#: The project's package dependencies, and SSH. The machines cannot reach a mirror.
 INSTALLED = ("libjemalloc2", "openssh-client", "openssh-server")
 
 #: Lets root log in at all machines of one image, and gives them a journal.
@@ -45,8 +45,8 @@ def remote_hosts(
 ) -> Iterator[tuple[Network, dict[str, Machine]]]:
     """Starts a host for each name and address, and the operator's machine, which is named `OPERATOR`.
 
-    All begin from one image. It has the Debian packages, knows the names, and has run the commands of `preparation`.
-    Each machine shares the directory of its name with this one.
+    All machines start from one image, which has the Debian packages, resolves the host names, and has run the commands
+    of `preparation`. Each machine shares a directory named after it with the test's host.
     """
     addresses = {OPERATOR: OPERATOR_ADDRESS, **addresses}
     image = directory / "disks" / "image"

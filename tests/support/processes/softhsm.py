@@ -1,4 +1,4 @@
-"""A PKCS#11 token of SoftHSM in a directory. It can be removed, and its module's process can be halted."""
+"""A SoftHSM PKCS#11 token in a directory. Tests can remove the token, and pause its module's process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PIN = "only-for-a-trial"
 
 
 class SoftHsm:
-    """The files are those of docs/security/hardware.md."""
+    """A token with the files described in docs/security/hardware.md."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -55,7 +55,7 @@ class SoftHsm:
 
 @contextlib.contextmanager
 def create_softhsm(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftHsm]:
-    """In this process, failures are not repeated from memory, and a slow machine is no slow PKCS#11 token."""
+    """Creates a token. In this process, failures are not cached, and a slow machine causes no PKCS#11 timeout."""
     if not (MODULE.exists() and shutil.which("pkcs11-tool")):
         pytest.skip("needs Debian's softhsm2 and opensc")
     monkeypatch.setenv("SOFTHSM2_CONF", str(directory / "softhsm2.conf"))
@@ -70,7 +70,7 @@ def create_softhsm(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 @contextlib.contextmanager
 def halted_module(parent: int) -> Iterator[int]:
-    """Halts the process in which `parent` has loaded the module, and yields its id."""
+    """Pauses the process in which `parent` has loaded the module, and yields its PID."""
     (pid,) = _modules_of(parent)
     os.kill(pid, signal.SIGSTOP)
     try:

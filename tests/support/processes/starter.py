@@ -17,18 +17,18 @@ from tools.lab import processes as local_processes
 from tools.lab.waiting import wait_until
 
 READY_WITHIN_S = 60.0
-"""Maximum time for a start in seconds. etcd or a controller needs about one second, and more on a busy machine."""
+"""The startup timeout. etcd or a controller needs about one second, and more on a busy machine."""
 
 STOP_WITHIN_S = 60.0
 """Seconds between SIGTERM and SIGKILL."""
 
 
 LOG_TAIL_BYTES = 4_000
-"""Number of characters of the log in an error message."""
+"""How much of the log an error message includes."""
 
 
 def free_port() -> int:
-    """Returns a free TCP port of 127.0.0.1, outside the range for outgoing connections."""
+    """Returns a free TCP port on 127.0.0.1, outside the ephemeral range."""
     return local_processes.free_port(())
 
 
@@ -55,11 +55,11 @@ class RunningProcess:
         return self._process.pid
 
     def is_running(self) -> bool:
-        """Returns whether it still runs. A paused process counts as running."""
+        """Returns whether the process is running. A paused process counts as running."""
         return self._process.poll() is None
 
     def log(self) -> str:
-        """Returns its output so far: standard output and standard error."""
+        """Returns the combined stdout and stderr so far."""
         return self.log_path.read_text(errors="replace")
 
     def wait_until(self, condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S) -> None:
@@ -94,11 +94,11 @@ class RunningProcess:
             raise AssertionError(message) from None
 
     def pause(self) -> None:
-        """Pauses it with SIGSTOP, like a suspended virtual machine."""
+        """Pauses the process with SIGSTOP, like a suspended virtual machine."""
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Continues after `pause`."""
+        """Resumes the process after `pause`."""
         self._process.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:

@@ -99,7 +99,7 @@ class ScriptedController:
         return [call.request for call in self.calls if isinstance(call.request, request_type)]
 
     async def start(self, port: int = 0) -> grpc.aio.Server:
-        """Starts to listen on loopback. Unless it is scripted, a count of nodes finds none, and is not noted."""
+        """Starts listening on loopback. An unscripted node count finds no nodes, and is not recorded."""
         self._handlers.setdefault("souverix.v1.NodeService", {}).setdefault(
             "CountNodes",
             grpc.unary_unary_rpc_method_handler(
@@ -180,14 +180,14 @@ async def ctl(*arguments: str) -> CliResult:
 
 
 def load_verbs(group: click.Group) -> dict[str, click.Command]:
-    """The verbs of a group by name, loaded as they are when they are used."""
+    """Returns a command group's lazily loaded verbs, by name."""
     context = click.Context(group)
-    found = {}
+    verbs = {}
     for name in group.list_commands(context):
         _, command, _ = group.resolve_command(context, [name])
         assert command is not None
-        found[name] = command
-    return found
+        verbs[name] = command
+    return verbs
 
 
 async def completions(line: str, typed: str) -> list[str]:

@@ -51,7 +51,7 @@ def test_command_lines_in_text_are_valid(place: str) -> None:
 
 
 def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
-    """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
+    """Yields call arguments and tuples, starting at the first word that is one of the program's commands."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Call) and OTHER_PROGRAMS & {
             child.id for child in ast.walk(node) if isinstance(child, ast.Name)

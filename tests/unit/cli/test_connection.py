@@ -104,7 +104,7 @@ async def test_retries_are_bounded(serve: Serve, controller: ScriptedController)
 
 @pytest.fixture
 def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each address is asked once."""
+    """Limits the client to one attempt per address."""
     monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0.0)
 
 
@@ -330,7 +330,7 @@ async def test_missing_server_explains_how_to_configure_one() -> None:
 
 @contextlib.asynccontextmanager
 async def run_empty_server(credentials: grpc.ServerCredentials | None) -> AsyncIterator[str]:
-    """A server without services, by TLS or in plaintext."""
+    """A server without services, with TLS or in plaintext."""
     server = grpc.aio.server()
     nowhere = "127.0.0.1:0"
     port = (

@@ -139,7 +139,7 @@ def test_invalid_field_is_reported_with_its_path_and_reason(spec: str, problem: 
     assert str(raised.value).startswith(f"p.yaml: {problem}")
 
 
-#: Text that YAML 1.1 takes for a truth value, a number in another base, a time of day or a date.
+#: Strings that YAML 1.1 parses as a boolean, a number in another base, a time of day or a date.
 PLAIN_TEXT = ["off", "no", "Yes", "on", "y", "0755", "0x1F", "02:00", "1_000", "2026-02-27", "+1", ".5", "=", "1.2.3",
               "a: b", "- a", "a # b", "&a", "*a", "!x", "NaN", "Infinity", " x ", ""]  # fmt: skip
 

@@ -18,7 +18,7 @@ COMMANDS = {
     context.command_path.removeprefix("souverixctl").strip(): context.command
     for context in contexts(program, "souverixctl")
 }
-#: Commands whose --domain says where one thing belongs. In all others, it selects.
+#: Commands whose --domain names a single resource's domain. In all others, it is a filter.
 WITH_ONE_DOMAIN = {
     "auth can-i", "create image", "create node", "create payload", "create relationship", "pki init",
     "pki pins publish", "pki revoke", "set placement",

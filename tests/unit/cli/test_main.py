@@ -36,7 +36,7 @@ async def test_every_verb_has_help() -> None:
 
 def test_command_list_summaries_match_each_verbs_help() -> None:
     for name, verb in load_verbs(program).items():
-        for limit in (45, 200):  # of completion, and more than any
+        for limit in (45, 200):  # The completion limit, and a length that no summary reaches.
             listed = program.commands[name].get_short_help_str(limit)
             assert listed == verb.get_short_help_str(limit), name
 

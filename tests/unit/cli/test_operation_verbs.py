@@ -285,7 +285,7 @@ async def test_the_lag_of_a_domain_is_listed_over_time(serve: Serve, controller:
 
 async def test_sync_now_succeeds_only_when_in_sync(serve: Serve, controller: ScriptedController) -> None:
     behind = controller_pb2.SyncNowResponse(parent=controller_pb2.Peer(state=controller_pb2.PEER_STATE_CATCHING_UP))
-    # The session is over again, where the mode keeps none.
+    # The session has already closed, because this sync mode does not keep it open.
     level = controller_pb2.SyncNowResponse(in_sync=True)
     controller.on(controller_pb2.SyncNowRequest, [behind, level], [behind])
     address = await serve(controller)

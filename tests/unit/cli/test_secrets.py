@@ -110,7 +110,7 @@ async def test_a_node_without_a_key_gets_no_secret(
 
 
 def answer(request: Any, key: reconnect_pb2.EncryptionKey) -> Any:
-    """Of a controller that knows the node n1 and its domain."""
+    """Responds as a controller that knows the node n1 and its domain."""
     if isinstance(request, node_pb2.GetNodeRequest):
         return node_with(key)
     path = ["global", "region-a", request.name.removeprefix("domains/")]

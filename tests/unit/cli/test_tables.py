@@ -21,7 +21,7 @@ ROWS = [["OPEN", "n1", "5m", REASON, "site=a,tier=b"], ["OPEN", "n2", "", "", ""
 
 
 def declared_tables() -> Iterator[tuple[str, Sequence[str]]]:
-    """The headings of all tables that the modules of commands declare, alone or in a resource."""
+    """Returns the headings of all tables that command modules declare, directly or in a resource."""
     for found in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."):
         for name, value in vars(import_module(found.name)).items():
             columns = getattr(value, "columns", value)

@@ -18,7 +18,7 @@ CONFLICTS = "/domains/global/conflicts"
 
 
 async def update(console: Console, page: str = CONFLICTS) -> str:
-    """Asks once, as an open page does."""
+    """Polls once, as an open page does."""
     request = Request({"type": "http", "query_string": f"page={page}".encode()})
     return bytes((await console.update(request)).body).decode()
 

@@ -27,7 +27,7 @@ FORMS = {name: action for name in _NAMES if (action := build_resource_action(nam
 
 
 class Offline(AsyncClient):
-    """Ends a command at its first call, by which it has read its input."""
+    """Aborts a command at its first RPC, by which time it has read its input."""
 
     async def call(self, request: Any) -> Any:
         raise ClientError("offline")

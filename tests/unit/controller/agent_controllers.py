@@ -31,9 +31,7 @@ def agent_signing_key(node: str) -> Ed25519Signer:
 
 
 class ControllerDirectory:
-    """The files of one controller. If it is served again, it is the same controller with a new leader. With
-    `certificates` it uses TLS.
-    """
+    """A controller's files. Serving them again restarts it with a new leader. `certificates` enables TLS."""
 
     def __init__(self, path: Path, certificates: CertificateTree | None = None, **agents: Any) -> None:
         self.path = path

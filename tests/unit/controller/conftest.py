@@ -29,7 +29,7 @@ def builder() -> CryptoSigner:
 
 @pytest.fixture
 async def upgraded(root: Controller) -> Controller:
-    """A node that was registered, and reported three versions one after the other."""
+    """A registered node that has reported three successive versions."""
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     for version in ("1.4.5", "1.4.6", "1.4.7"):
         await write_report(root, node_pb2.ActualState(components=running_app(version)))

@@ -75,7 +75,7 @@ class EnrollmentHarness:
 
 
 def create_enrollment_files(directory: Path, **options: Any) -> LocalFederation:
-    """Creates the files of a root's controller that enrolls machines."""
+    """Creates the files of a root controller that enrolls machines."""
     federation = LocalFederation(directory, [PLAN], setup=Setup.OFFLINE_CA, enrolling=[DOMAIN], **options)
     federation.lay_out()
     return federation

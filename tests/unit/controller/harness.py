@@ -1,6 +1,7 @@
 """A running controller for tests: the product's `assemble`, with a SQLite log in a temporary directory.
 
-Its scenarios are beside it: `single_controllers`, `unlinked_federation`, `linked_federation`, `agent_controllers`.
+Topologies are in sibling modules: `single_controllers`, `unlinked_federation`, `linked_federation`,
+`agent_controllers`.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class ScriptedLinks(Links):
         super().__init__()
         #: The controllers that can be reached.
         self.up: set[str] = set()
-        #: By controller, the monotonic time up to which its news is known.
+        #: By controller, the monotonic time up to which its events are known.
         self.known_s: dict[str, float] = {}
         self.views: list[PeerView] = []
         #: The latest time of a peer's clock.
@@ -172,9 +173,9 @@ class Controller:
         await self.stop()
 
     async def start(self, known_invalidations: KnownInvalidations | None = None, *, standby: bool = False) -> None:
-        """Starts it, and waits until it serves and, unless it is a `standby`, is leader or has failed.
+        """Starts the replica, and waits until it serves and, unless it is a `standby`, is leader or has failed.
 
-        With `known_invalidations`, it replays its whole log. Raises what ends it before it serves.
+        With `known_invalidations`, it replays its whole log. Raises any startup error.
         """
         self.directory.mkdir(parents=True, exist_ok=True)
         self.log: Any = self.open_log()
@@ -200,7 +201,7 @@ class Controller:
             await until(self._has_begun, f"the leadership of {self.name}")
 
     async def stop(self) -> None:
-        """Stops it, and closes its channels."""
+        """Stops the replica, and closes its channels."""
         await self._stack.aclose()
 
     def _has_begun(self) -> bool:
@@ -228,7 +229,7 @@ class Controller:
 
     @property
     def address(self) -> str:
-        """Where it listens. Any free port is known only after the start."""
+        """The listen address. A dynamically assigned port is known only after the start."""
         address = self.config.listen.address
         return f"127.0.0.1:{self.host.listeners.port}" if address.endswith(":0") else address
 
@@ -264,7 +265,7 @@ class Controller:
         await self.submit(lambda p: p.write(*key, body, principal=principal, **options))
 
     async def write_genesis(self, root_signer: Ed25519Signer) -> None:
-        """Begins a federation with this controller at its root."""
+        """Creates a federation with this controller at its root."""
         genesis = sign_test_genesis(root_signer, self.name, self.signer)
         await self.write(Key(ROOT, f"domains/{ROOT}", GENESIS), genesis, f"controller:{self.name}")
 

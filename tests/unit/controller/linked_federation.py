@@ -109,9 +109,9 @@ class ControllerTree:
             if sync.frequency_s:
                 request.sync.frequency.FromTimedelta(timedelta(seconds=sync.frequency_s))
             self.places[parent].unregistered.append(request)
-        place = TreeController(config, signer)
-        self.places[domain] = place
-        return place
+        member = TreeController(config, signer)
+        self.places[domain] = member
+        return member
 
     async def start(self) -> None:
         """Starts all controllers, parents first, and waits until each knows its position in the tree."""
@@ -124,14 +124,14 @@ class ControllerTree:
             )
 
     async def stop(self) -> None:
-        """Stops all, children first."""
-        for place in reversed(self.places.values()):
-            await place.stop()
+        """Stops all controllers, children first."""
+        for member in reversed(self.places.values()):
+            await member.stop()
 
 
 @contextlib.asynccontextmanager
 async def run_controller_tree(directory: Path) -> AsyncIterator[ControllerTree]:
-    """Runs a tree while the block runs."""
+    """Runs a controller tree for the duration of the block."""
     tree = ControllerTree(directory)
     try:
         yield tree
@@ -164,7 +164,7 @@ class ScriptedChild:
         await self.send(hello=sync_pb2.Hello(**fields))
 
     async def compare(self, **fields: Any) -> None:
-        """Handshake and comparison, as a child without any events."""
+        """Performs the handshake and comparison, as a child without events."""
         await self.handshake(**fields)
         await self.receive("hello")
         await self.send(have_digests=sync_pb2.HaveDigests(last=True))
@@ -178,8 +178,8 @@ class ScriptedChild:
         await self.compare(**fields)
 
         def is_live() -> bool:
-            held = self.place.links.children.get(self.controller)
-            return held is not None and held is not earlier
+            child_link = self.place.links.children.get(self.controller)
+            return child_link is not None and child_link is not earlier
 
         await until(is_live, "the session on the other side")
 

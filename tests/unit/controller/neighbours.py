@@ -139,7 +139,7 @@ class Neighbours:
         await zone.start(rebuild.known_invalidations)
 
     async def cut(self) -> None:
-        """Cuts zone A off from the region."""
+        """Partitions zone A from the region."""
         self._link.cut()
         self.is_cut = True
         zone, region = self.tree["zone-a"].links, self.tree["region"].links
@@ -178,14 +178,14 @@ class Neighbours:
         view: dict[str, Any] = {}
         for at in ("global", "region", "zone-b"):
             for node in NODES_OF_B:
-                found = (await self.as_root(at, "GetNode", name=f"nodes/{node}")).node
+                twin = (await self.as_root(at, "GetNode", name=f"nodes/{node}")).node
                 view[f"{node} at {at}"] = (
-                    found.domain,
-                    found.spec,
-                    found.effective_desired_state.desired_state,
-                    found.lifecycle.phase,
-                    found.actual_state,
-                    list(found.drift_waivers),
+                    twin.domain,
+                    twin.spec,
+                    twin.effective_desired_state.desired_state,
+                    twin.lifecycle.phase,
+                    twin.actual_state,
+                    list(twin.drift_waivers),
                 )
             for kind in ("Nodes", "Domains", "Policies", "Artifacts", "RoleBindings", "Jobs"):
                 fields = {"domain": "zone-b", "include_subtree": True, "page_size": 1000}
@@ -292,17 +292,17 @@ class Neighbours:
 
 @contextlib.asynccontextmanager
 async def run_neighbours(directory: Path) -> AsyncIterator[Neighbours]:
-    """Runs the federation while the block runs."""
+    """Runs the federation for the duration of the block."""
     async with run_controller_tree(directory) as tree:
         tree.add("global")
         link = MemoryLink(tree.add("region", "global").address)
         tree.add("zone-a", "region", dial=link.address)
         tree.add("zone-b", "region")
-        for place in tree.places.values():
+        for member in tree.places.values():
             access = AccessSection(mode="enforce", admins=("user:root",))
-            # A lease that a loaded machine loses would end the sessions of others.
-            log = dataclasses.replace(place.config.log, lease_ttl_s=DEADLINE_S)
-            place.config = dataclasses.replace(place.config, access=access, log=log)
+            # Losing a lease on a busy machine would close other controllers' sessions.
+            log = dataclasses.replace(member.config.log, lease_ttl_s=DEADLINE_S)
+            member.config = dataclasses.replace(member.config, access=access, log=log)
         await tree.start()
         neighbours = Neighbours(tree, link)
         await neighbours.fill_zone_b()

@@ -15,7 +15,7 @@ ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
 @pytest.fixture
 def root_layout(tmp_path: Path) -> Iterator[LocalFederation]:
-    """The files of a root's controller, nothing started."""
+    """Creates a root controller's files, without starting it."""
     with LocalFederation(tmp_path / "files", [ROOT], setup=Setup.PLAINTEXT) as federation:
         yield federation
 

@@ -38,7 +38,7 @@ from souverix.v1 import authority_pb2
 from tests.support.fakes.memory_controller import ROOT, MemoryController, root_controller
 from tests.unit.controller.harness import Controller, ScriptedLinks, build_controller_config
 
-#: Without `lifecycle`, which would move the nodes of a test on.
+#: Excludes `lifecycle`, which would advance the phases of a test's nodes.
 FEATURES = tuple(
     feature.install
     for feature in (

@@ -23,7 +23,7 @@ from tools.lab.waiting import DEADLINE_S, until
 
 
 async def live(federation: LocalFederation, *leader_tasks: LeaderTask) -> None:
-    """Lives as the process does, until something ends it."""
+    """Runs the controller as its process does, until it stops."""
     async with asyncio.timeout(DEADLINE_S):
         async with run_replica(load_config(federation.config_path("global"))) as replica:
             for leader_task in leader_tasks:

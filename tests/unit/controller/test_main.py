@@ -92,7 +92,7 @@ def test_listed_summaries_match_the_commands() -> None:
     for name, listed in main.commands.items():
         _, command, _ = main.resolve_command(context, [name])
         assert command is not None
-        for limit in (45, 200):  # of completion, and more than any
+        for limit in (45, 200):  # The completion limit, and a length that no summary reaches.
             assert listed.get_short_help_str(limit) == command.get_short_help_str(limit)
 
 

@@ -33,7 +33,7 @@ async def operator_cli(tmp_path: Path) -> AsyncIterator[OperatorCli]:
         async with run_replica(load_config(path)) as replica:
             found = OperatorCli(replica, federation.address("global"))
             async with asyncio.timeout(DEADLINE_S):
-                # Served, and the federation has begun.
+                # Waits until the controller serves and the federation exists.
                 while "global" not in (await found.run("get", "domains", by=ADMIN)).out:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             await found.done("create", "domain", ZONE, "--parent", "global")
@@ -42,7 +42,7 @@ async def operator_cli(tmp_path: Path) -> AsyncIterator[OperatorCli]:
 
 
 async def trouble(operator_cli: OperatorCli) -> None:
-    """Nodes of the zone with something the matter, one kind each."""
+    """Gives each of several zone nodes a different problem."""
     for node in ("away", "hot", "old", "forged"):
         await operator_cli.done("create", "node", node, "--domain", ZONE)
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)

@@ -1,4 +1,4 @@
-"""Controllers without sessions. Tests pass runs from one to the other; forwarded writes go there directly."""
+"""Controllers without sessions. Tests pass batches between them, and forwarded writes are delivered directly."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class UnlinkedFederation:
         autonomy: authority_pb2.Autonomy | None = None,
         open_log: Callable[[], Log] | None = None,
     ) -> Controller:
-        """Starts a controller whose domain its parent has declared, after it has received that."""
+        """Starts a child controller that has received its domain's declaration from its parent."""
         child = await self._start(name, domain, parent.name, open_log)
         await parent.declare(domain, parent.domain, name, master=master or name, signer=child.signer, autonomy=autonomy)
         await child.receive_from(parent)
@@ -74,7 +74,7 @@ class UnlinkedFederation:
         return controller
 
     async def stop(self) -> None:
-        """Stops all."""
+        """Stops all controllers."""
         for controller in self.controllers.values():
             with contextlib.suppress(JournalClosed):
                 await controller.stop()
@@ -82,7 +82,7 @@ class UnlinkedFederation:
 
 @contextlib.asynccontextmanager
 async def run_unlinked_federation(directory: Path) -> AsyncIterator[UnlinkedFederation]:
-    """Runs a federation while the block runs."""
+    """Runs a federation for the duration of the block."""
     federation = UnlinkedFederation(directory)
     try:
         yield federation

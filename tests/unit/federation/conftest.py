@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the core: a root controller and a region below it."""
+"""Fixtures for the core's tests: a root controller and its child region."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def root() -> MemoryController:
 
 @pytest.fixture
 def region(root: MemoryController) -> MemoryController:
-    """A region whose domain is declared. It has not received that yet."""
+    """A region that has not yet received its domain's declaration."""
     controller = MemoryController("region-a-control", "region-a", root.root_signer)
     root.declare("region-a", ROOT, controller)
     return controller

@@ -64,7 +64,7 @@ class SessionEnd:
         #: Received batches that are not in the log yet. Only if a test delays them.
         self.held: list[Ingest] = []
         self.holds_ingests = False
-        #: The result of a comparison, if something must be done about it.
+        #: The comparison's result, if it requires action.
         self.comparison: fork_search.ForkResult | None = None
         self._comparing: Generator[Any, Any, fork_search.ForkResult] | None = None
 
@@ -130,15 +130,15 @@ class SessionEnd:
     def _pass(self, frame: sync_pb2.Frame) -> None:
         if frame.HasField("find_fork"):
             answer = fork_search.answer_find_fork(self.controller.state, frame.find_fork)
-            found = continue_fork_search(answer, self.controller.read)
-            self.execute_effects([Send(sync_pb2.Frame(fork_found=found))])
+            fork_answer = continue_fork_search(answer, self.controller.read)
+            self.execute_effects([Send(sync_pb2.Frame(fork_found=fork_answer))])
         elif frame.HasField("fork_found"):
             self._compare(frame.fork_found)
         elif frame.HasField("show_batch"):
-            shown = continue_fork_search(
+            batch_answer = continue_fork_search(
                 fork_search.answer_show_batch(self.controller.state, frame.show_batch), self.controller.read
             )
-            self.execute_effects([Send(sync_pb2.Frame(batch_shown=shown))])
+            self.execute_effects([Send(sync_pb2.Frame(batch_shown=batch_answer))])
         elif frame.HasField("batch_shown"):
             self._compare(frame.batch_shown)
         else:
@@ -177,7 +177,7 @@ class SessionEnd:
         return [frame.WhichOneof("kind") or "none" for frame in self.sent]
 
     def batches_sent(self) -> list[event_pb2.EventBatch]:
-        """Runs sent, in order."""
+        """The batches sent, in order."""
         return [batch for frame in self.sent for batch in frame.batches.batches]
 
 

@@ -20,18 +20,18 @@ from tests.support.fakes.memory_controller import (
     sign_test_genesis,
 )
 
-#: Of batches whose signature does not matter.
+#: For batches whose signature does not matter.
 SIGNATURE = event_pb2.BatchSignature()
 
 
 def pending_reason(reason: str) -> str:
-    """The reason of a batch that later records may bring into effect."""
+    """Returns why a batch is pending. Later records may make it effective."""
     assert reason in PENDING_REASONS
     return reason
 
 
 def quarantine_reason(reason: str) -> str:
-    """The reason of a batch that is quarantined."""
+    """Returns why a batch is quarantined."""
     assert reason not in PENDING_REASONS
     return reason
 

@@ -27,7 +27,7 @@ def region(root: MemoryController) -> MemoryController:
 
 @pytest.fixture
 def own(region: MemoryController) -> StreamId:
-    """A stream of the region's with two events."""
+    """A region stream with two events."""
     return StreamId("region-a", region.identity.origin, Lane.STATE)
 
 

@@ -127,7 +127,7 @@ def test_event_of_a_superseded_master_keeps_its_own_term() -> None:
     assert made.rank_term("edge-a1", write("region-a-control", (1, 1, 2))) == (1, 1, 2)
 
 
-# Where a write is to be made.
+# Write routing.
 
 
 def decide(made: AuthorityTable, controller: str, domain: str, *, link_up: bool) -> WriteRoute:

@@ -63,13 +63,13 @@ def pair() -> Pair:
 
 
 def put(controller: MemoryController, *, exists: bool) -> None:
-    """Creates or deletes the policy, in the master's place if the controller is not the zone's."""
+    """Creates or deletes the policy, under autonomy unless the controller is the zone's."""
     body, in_place = records_pb2.Existence(exists=exists), controller.identity.domain != ZONE
     controller.submit(lambda p: p.write(*EXISTENCE, body, principal="user:a", unconfirmed=in_place))
 
 
 def meet(root: MemoryController, zone: MemoryController) -> None:
-    """Exchanges what both wrote. The master shows lost changes in between."""
+    """Syncs both controllers. In between, the master-of-record records lost changes."""
     zone.receive_from(root)
     zone.submit(write_deletion_conflicts)
     root.receive_from(zone)
@@ -156,7 +156,7 @@ def test_several_lost_changes_of_a_subject_are_one_conflict(pair: Pair) -> None:
 
 
 def change(controller: MemoryController, key: Key, principal: str = "user:a") -> None:
-    """Writes a value, a second after everything before."""
+    """Writes a value one second after all earlier writes."""
     body = getattr(event_pb2.Event(), key.aspect)
     if key.aspect == "domain_spec":
         body = controller.state.siblings(key)[0].body()

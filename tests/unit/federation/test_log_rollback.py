@@ -145,7 +145,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
 
 @pytest.fixture
 def zone(region: MemoryController) -> MemoryController:
-    """A controller below the region's."""
+    """A child controller of the region."""
     return child_controller(region, "zone-control", "zone-a1")
 
 
@@ -288,7 +288,7 @@ def test_parent_cannot_truncate_streams_written_downstream(root: MemoryControlle
 
 
 def write_two_versions(region: MemoryController, root: MemoryController) -> None:
-    """The root gets "v1". Then the region is set back, and writes "w1" under the same number."""
+    """Replicates "v1" to the root, rolls the region back, and writes "w1" with the same sequence number."""
     connect_and_sync(region, root)
     end = forget(region, "v1")
     connect_and_sync(region, root)
@@ -333,8 +333,9 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(root: MemoryControl
 
 
 def set_back_and_repaired(region: MemoryController, root: MemoryController) -> None:
-    """The region forgets a policy, and writes another one under the same numbers. Meanwhile the root, which still has
-    the first one, may write, too.
+    """Rolls back a region's policy write, and writes another policy with the same sequence numbers.
+
+    Meanwhile the root, which still has the first policy, may write too.
     """
     end = forget(region, "v1")
     connect_and_sync(region, root)
@@ -379,7 +380,7 @@ def test_write_that_observed_recovered_events_causes_no_conflict(
 def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     root: MemoryController, region: MemoryController, is_delivered: bool
 ) -> None:
-    """The region and the root are both set back. Only the zone still has what the root wrote first."""
+    """The region and the root are both rolled back. Only the zone still has what the root wrote first."""
     zone = child_controller(region, "zone-a1-control", "zone-a1")
     connect_and_sync(region, root)
     connect_and_sync(zone, region)

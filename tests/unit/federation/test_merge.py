@@ -42,7 +42,7 @@ def write(
     unconfirmed: bool = False,
     value: Any = None,
 ) -> Write:
-    """A write of a value that no other one has, unless it is given."""
+    """Returns a write, by default with a unique value."""
     principal, request_id = request
     aspect: Aspect = EXISTENCE if isinstance(value, records_pb2.Existence) else KEY.aspect
     event = event_pb2.Event()

@@ -24,7 +24,7 @@ def site() -> MovingSite:
 
 
 def receive_control_lane(to: MemoryController, sender: MemoryController, without: str = "") -> None:
-    """Receives what a link sends first; nothing of the domain `without`."""
+    """Receives the control lane, which a link sends first, except for the domain `without`."""
     for batch in (batch for commit in sender.commits for batch in commit.batches):
         stream = batch.stream
         if Lane(stream.lane) is Lane.CONTROL and without != stream.domain and to.name != stream.controller:

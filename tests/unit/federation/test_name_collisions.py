@@ -54,7 +54,7 @@ def b(root: MemoryController) -> MemoryController:
 
 
 def sync(child: MemoryController, parent: MemoryController) -> None:
-    """Runs a session, which must stay open and become level."""
+    """Runs a session, which must stay open and get in sync."""
     for side in connect_and_sync(child, parent):
         assert side.closed is None
         assert side.session.is_in_sync

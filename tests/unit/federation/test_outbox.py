@@ -39,7 +39,7 @@ def own_only(stream: StreamId) -> bool:
     return stream.origin.controller == "region-a-control"
 
 
-#: More than any of these tests puts by.
+#: More than any of these tests buffers.
 PLENTY = 64 * 1024 * 1024
 
 

@@ -140,7 +140,7 @@ def check_both_paths_agree(controller: MemoryController) -> None:
 
 
 def late_observer(root: MemoryController) -> MemoryController:
-    """Returns a controller that got all events of the root first, also those that replaced events of the zone."""
+    """Returns a controller that got all events of the root first, including those that replaced events of the zone."""
     observer = MemoryController("observer", "elsewhere", root.root_signer)
     batches = [batch for commit in root.commits for batch in commit.batches]
     for batch in sorted(batches, key=lambda batch: batch.stream.controller != root.name):

@@ -149,7 +149,7 @@ def move(fleet: Fleet) -> None:
 
 @pytest.fixture
 def with_node(fleet: Fleet) -> Fleet:
-    """A node lives in the zone, and all know it."""
+    """A fleet with a node in the zone, replicated to all controllers."""
 
     def create(proposal: Proposal) -> None:
         placement = records_pb2.Placement(domain=ZONE, epoch=1)
@@ -163,7 +163,7 @@ def with_node(fleet: Fleet) -> Fleet:
 
 
 def version_at(controller: MemoryController, domain: str) -> str:
-    """The target version that counts."""
+    """Returns the effective target version."""
     winner = controller.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
     return str(winner.body().components["app"].target_version)

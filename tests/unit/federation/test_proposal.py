@@ -205,7 +205,7 @@ def test_reverting_a_grant_lets_the_proposal_accept_more_writes(root: MemoryCont
     assert not proposal.is_full
 
 
-# Bounds.
+# Limits.
 
 
 def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryController) -> None:

@@ -97,7 +97,7 @@ def test_batch_after_a_gap_is_not_accepted(root: MemoryController, region: Memor
 
 
 def rejection_reason(controller: MemoryController, batch: event_pb2.EventBatch) -> str:
-    """Why a batch is kept without effect."""
+    """Returns why a batch is stored but not applied."""
     assert controller.submit(lambda p: p.receive("a peer", batch)) is ReceiveResult.QUARANTINED
     [rejection] = controller.commits[-1].quarantined
     assert rejection.peer == "a peer"

@@ -77,7 +77,7 @@ def reports_of(controller: MemoryController) -> StreamId:
 def test_values_current_since_the_cutoff_are_retained(region: MemoryController) -> None:
     for number in range(1, 9):
         report(region, f"v{number}")
-    # There is one a day. Until two days ago, v5 was current.
+    # There is one report per day. Until two days ago, v5 was current.
     assert keep_days(region, 2) == 4
     assert versions_in(region) == ["v5", "v6", "v7", "v8"]
 
@@ -129,7 +129,7 @@ def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
     for number in range(6, 12):
         report(region, f"v{number}")
     assert keep_days(region, 1) > 0
-    # Batches of which nothing is left are joined.
+    # Fully pruned batches are merged.
     assert sum(len(commit.batches) for commit in region.commits) < batches + 6
     assert view(region.replayed()) == view(region.state)
 

@@ -59,7 +59,7 @@ def test_tables_use_frames_from_the_api_schema() -> None:
     assert set(ALLOWED_FRAMES) == set(SyncPhase)
 
 
-# From the handshake to level.
+# From the handshake until in sync.
 
 
 def test_new_child_learns_its_tree_position_and_both_sides_sync(

@@ -25,7 +25,7 @@ DOMAIN = "region-a"
 
 
 def write_noise(writer: MemoryController, commits: int, events: int, event_bytes: int) -> Key:
-    """Writes nodes with names that do not shrink below `event_bytes`. Returns the key of the last one."""
+    """Writes nodes with names that do not compress below `event_bytes`. Returns the key of the last one."""
     rng, domain = random.Random(len(writer.commits)), writer.identity.domain
 
     def write(commit: int, proposal: Proposal) -> None:

@@ -289,7 +289,7 @@ def test_commits_with_control_batches_are_found_by_offset(region: MemoryControll
 
 
 def test_timestamp_cap_recomputes_the_winner(root: MemoryController, region: MemoryController) -> None:
-    """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
+    """There are two unconfirmed writers. One's clock is a day ahead, and its parent caps its timestamps."""
     zone = child_controller(region, "edge-a1-control", "edge-a1")
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
     zone.now_ms += 24 * 3_600_000

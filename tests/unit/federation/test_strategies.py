@@ -42,7 +42,7 @@ class Fleet:
             one.receive_from(another)
 
     def write(self, *writers: MemoryController, domain: str = ZONE) -> None:
-        """Each sets its name as the node's version, a second after the one before."""
+        """Makes each controller set the node's version to its own name, one second apart."""
         for writer in writers:
             for controller in self.all:
                 controller.now_ms += 1000

@@ -75,7 +75,7 @@ class Tree:
         audience: str = AUDITORS,
         chain: Sequence[signing_key_pb2.RootKeyRotation] | None = None,
     ) -> bytes:
-        """A file as a controller writes it; of other batches than its own, as one in hostile hands would."""
+        """Returns an export file. Passing other batches simulates a compromised exporter."""
         by = by or self.root
         head = bundle_pb2.Manifest(
             set_id="0" * 32,
@@ -215,7 +215,7 @@ def test_sync_bundle_is_not_an_audit_export(tree: Tree) -> None:
     assert tree.rejection_reason(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
 
 
-# Whoever has the file changes it.
+# Tampering by anyone who holds the file.
 
 
 def test_every_bit_flip_is_detected(tree: Tree) -> None:
@@ -271,7 +271,7 @@ def changed_event(raw: bytes) -> bytes:
 
 
 def forged_entry(tree: Tree, batches: list[event_pb2.EventBatch]) -> list[event_pb2.EventBatch]:
-    """The zone's first entry names another, signed by the exporter under the zone's key id."""
+    """Changes a name in the zone's first entry, and signs it with the exporter's key under the zone's key ID."""
     first = next(batch for batch in batches if is_of(batch, ZONE_AUDIT))
     other = event_pb2.EventBatch(stream=first.stream, first_sequence=1, events=[changed_event(first.events[0])])
     forged = signed_again(other, tree.root.signer)
@@ -370,7 +370,7 @@ def test_gap_in_entries_is_rejected(tree: Tree) -> None:
 
 
 def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
-    """By its own good key, for a stream out of its reach."""
+    """The zone signs with its own valid key, but for a stream outside its scope."""
     stream = StreamId(REGION, Origin("edge-a1-control", "1"), Lane.AUDIT)
     raw: Any = next(batch for batch in tree.batches() if is_of(batch, ZONE_AUDIT)).events[0]
     batch = event_pb2.EventBatch(stream=stream_to_message(stream), first_sequence=1, events=[raw])

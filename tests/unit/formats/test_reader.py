@@ -41,7 +41,7 @@ def reason_of(export: Export, data: bytes, private: X25519PrivateKey | None = No
 
 
 def with_content(export: Export, data: bytes, change: Callable[[bundle_pb2.Content], None]) -> bytes:
-    """The file with another content of its only segment, correctly hashed and signed: a hostile exporter's."""
+    """Replaces the only segment's content, with a valid hash and signature, as a hostile exporter could."""
     manifest = manifest_of(data)
     [segment] = manifest.segments
     plain = zstandard.ZstdDecompressor().decompress(segments_of(data))
@@ -228,7 +228,7 @@ def test_encrypted_file_requires_the_recipients_key(export: Export) -> None:
 
 
 def test_encrypted_segments_cannot_be_swapped(export: Export) -> None:
-    """Also not where the exporter itself signs the exchange."""
+    """This holds even if the exporter itself signs the swap."""
     private = X25519PrivateKey.generate()
     [volume] = export.written(private)
     data = volume.read_bytes()
@@ -256,7 +256,7 @@ def test_every_mutated_file_is_rejected(export: Export, *, encrypted: bool) -> N
 
 
 def _mutated(data: bytes, rng: random.Random) -> bytes:
-    """One to four changes: bits turned, bytes cut out, doubled, exchanged, or lengths set to extremes."""
+    """Applies one to four mutations: flipped bits, deleted, duplicated or swapped bytes, or extreme lengths."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         at = rng.randrange(len(changed))

@@ -49,7 +49,7 @@ def test_skipped_signature_check_is_detected(tmp_path: Path, monkeypatch: pytest
 @pytest.mark.parametrize(
     ("kind", "unchecked", "instead"),
     [
-        # A node is shown live that did not prove itself, or whose backlog is not what it recorded.
+        # These bugs show a node as live although it is unauthenticated or its backlog was altered.
         ("link", "tests.hostile.links.Ed25519Verifier.verify", lambda *_: True),
         ("link", "controller.nodelink.staging.StagedBacklog.verify_final_signature", lambda *_: None),
         ("buffered_reports", "controller.nodelink.staging.StagedBacklog.verify_custody_signature", lambda *_: None),

@@ -27,7 +27,7 @@ SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
 
 
 class Node:
-    """A node to which one of two contents never arrives."""
+    """A node that never receives one of its two payloads."""
 
     def __init__(self, path: Path, *others: str) -> None:
         store = open_database(path)

@@ -33,7 +33,7 @@ from tools.lab.waiting import until
 
 
 class CommandHarness:
-    """Commands with all they need, and the ids of those that finished."""
+    """A command handler with its dependencies, and the IDs of the finished commands."""
 
     def __init__(self, path: Path) -> None:
         store = open_database(path)

@@ -163,7 +163,7 @@ def _span(span_s: float) -> Duration:
 
 @asynccontextmanager
 async def serve_controller(controller: ScriptedController) -> AsyncIterator[ScriptedController]:
-    """Serves on a free port, or again on its earlier one."""
+    """Serves on a free port, or on the previous port after a restart."""
     server = grpc.aio.server()
     nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(controller, server)
     controller.port = server.add_insecure_port(f"127.0.0.1:{controller.port}")

@@ -263,7 +263,7 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
         await controller.send(NODE, command=frame)
         await until(lambda: controller.results)
     async with running_agent(tmp_path, controller.address, max_report_age_s=0.001) as kept:
-        # Reports from before may wait still.
+        # Earlier reports may still be pending.
         await until(lambda: app_state(last_state(kept)).config_hash)
         reported = last_state(kept)
     assert app_state(reported).configuration == document
@@ -275,7 +275,7 @@ def backlog_of(kept: Database) -> Backlog:
 
 
 def last_state(kept: Database) -> node_pb2.ActualState:
-    """The last state that waits to be reported; an empty one when none does."""
+    """Returns the last pending state report, or an empty state if there is none."""
     last, backlog = node_pb2.ActualState(), backlog_of(kept)
     sequence = backlog.acknowledged
     while (report := backlog.next_after(sequence)) is not None:

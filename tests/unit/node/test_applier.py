@@ -233,7 +233,7 @@ def test_rollback_content_is_retained_for_soak_and_undo(tmp_path: Path) -> None:
     components = Node(tmp_path).components
     payloads = components.payload_directory("gateway")
     one, two, three, four, five = (Target(version=name, payload=store_archive(payloads, name)) for name in "12345")
-    # Version 1 came back by its name alone.
+    # The rollback to version 1 names only the version.
     steps = ((three, one), (Target(version="1"), two), (two, one), (one, Target()))
     history = tuple(Update(target=new, previous=old, state=UpdateState.SUCCEEDED) for new, old in steps)
     soaking = Update(target=four, previous=three, state=UpdateState.SOAKING)

@@ -63,7 +63,7 @@ async def test_invalid_token_is_reported_before_connecting(tmp_path: Path) -> No
 
 
 def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
-    """A certificate of a domain that a sibling of ZONE has named ZONE, too."""
+    """Returns a certificate from another domain named ZONE, which a sibling of ZONE has created."""
     namesake = create_child_ca(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
     return tree.leaf(ZONE, kind, name, authority=namesake)
 

@@ -28,7 +28,7 @@ DIGEST = sha256_digest(CONTENT)
 
 
 class Replica(payload_pb2_grpc.PayloadServiceServicer, delta_pb2_grpc.DeltaServiceServicer):
-    """Sends the content up to a position, and ends with a status there."""
+    """Sends the content up to an offset, and then ends the stream with a status."""
 
     def __init__(self, ends_at: int, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
         self.ends_at = ends_at

@@ -192,7 +192,7 @@ def test_closing_a_session_closes_its_node_streams() -> None:
     assert [agent_stream.heard for agent_stream in agent_streams] == [["ended"], ["ended"]]
 
 
-# On a thin line.
+# On a low-bandwidth link.
 
 
 def paced_session() -> RelaySession:

@@ -62,7 +62,7 @@ class ReporterHarness:
         self.restart()
 
     def restart(self) -> None:
-        """Start the agent again."""
+        """Restarts the agent."""
         self.identity = AgentIdentity(self.store, NODE)
         self.backlog = Backlog(self.store, self.identity)
         self.reporter = Reporter(
@@ -80,7 +80,7 @@ class ReporterHarness:
         )
 
     def passes(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advances time."""
         self.clock.monotonic_s += seconds
         self.clock.wall_us += round(seconds * US_PER_S)
 

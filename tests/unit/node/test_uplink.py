@@ -20,7 +20,7 @@ def test_loss_is_measured_over_at_least_the_last_hundred_segments() -> None:
         ({"a": SegmentCounts(90, 2), "b": SegmentCounts(9, 0)}, None),
         ({"a": SegmentCounts(90, 2), "b": SegmentCounts(10, 0)}, 2.0),
         ({"b": SegmentCounts(109, 50)}, 2.0),
-        # A connection that ended and one that began under the same name: all of its segments are new.
+        # A new connection has replaced one with the same name, so all of its segments are new.
         ({"b": SegmentCounts(101, 0)}, 25.0),
         ({"b": SegmentCounts(201, 0)}, 0.0),
         ({}, 0.0),

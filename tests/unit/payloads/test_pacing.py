@@ -15,8 +15,9 @@ from souverix.v1.payload_pb2 import DownloadPayloadPacedRequest as Grant
 
 
 def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[float, float, int]:
-    """Downloads over a line with an endless queue. Returns the line's use, the longest wait in that queue after the
-    first ten pieces, and the last size of pieces.
+    """Downloads over a link with an unbounded queue.
+
+    Returns the link utilization, the longest queueing delay after the first ten chunks, and the final chunk size.
     """
     window = ReceiveWindow(0, 1.5 * round_trip_s, 0, 0.0)
     grant, sent, free_s, waits = window.grant(), 0, 0.0, []

@@ -30,7 +30,7 @@ DIGEST = sha256_digest(CONTENT)
 
 
 class Parent:
-    """A source with one payload. It can stop after some bytes, and send other ones."""
+    """A source with one payload. It can stop partway, or send wrong bytes."""
 
     def __init__(self, content: bytes = CONTENT) -> None:
         self.content = content
@@ -58,7 +58,7 @@ def payloads_in(directory: Path, parent: Parent | None, max_bytes: int = 2**40) 
 
 
 async def read(payloads: Payloads, digest: str = DIGEST, offset: int = 0) -> bytes:
-    """Reads a payload, and waits until it is stored or given up. A reader has the result a moment before that."""
+    """Reads a payload, and waits until it is stored or abandoned, which happens just after the reader finishes."""
     try:
         return b"".join([piece.data async for piece in payloads.read(digest, offset)])
     finally:

@@ -30,7 +30,7 @@ def command(size_bytes: int, attempt: int = 1) -> ConnectResponse:
 
 
 class Peers:
-    """A sender and a receiver, over one stream after the other."""
+    """A sender and a receiver that communicate over successive streams."""
 
     def __init__(self, frame_type: Any = ConnectResponse) -> None:
         self.frame_type = frame_type

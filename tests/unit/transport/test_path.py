@@ -20,7 +20,7 @@ class Line:
         self._answers: deque[tuple[float, int]] = deque()
 
     def run(self, kbit_per_s: float, round_trip_s: float, for_s: float) -> tuple[float, float]:
-        """Returns the used share of the rate, and the longest wait in the queue in seconds."""
+        """Returns the link utilization, and the longest queueing delay in seconds."""
         rate, end_s = kbit_per_s * 125, self._now_s + for_s
         before, waited_s = self._window.sent_bytes, 0.0
         while self._now_s < end_s:

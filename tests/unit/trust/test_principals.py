@@ -16,7 +16,7 @@ NAMES = st.text(string.ascii_letters + string.digits + NAME_PUNCTUATION, min_siz
 
 @given(NAMES, NAMES)
 def test_distinct_users_have_distinct_principals(one: str, other: str) -> None:
-    """The provider's name has no @, so that the last one tells them apart."""
+    """The provider's name contains no @, so the last @ is an unambiguous separator."""
     called = {(name, at): f"oidc:{name}@{at}" for name in (one, other) for at in ("corp", "lab")}
     assert len(set(called.values())) == len(called)
     for (name, at), principal in called.items():

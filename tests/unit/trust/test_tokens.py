@@ -248,7 +248,7 @@ def test_wrong_issuer_or_audience_is_rejected(provider: Provider) -> None:
 
 
 def sign_raw_claims(provider: Provider, **claims: Any) -> str:
-    """With claims that a careful library would not write."""
+    """Signs claims that a strict library would refuse to encode."""
     key, algorithm = provider.keys["k1"]
     good = jwt.decode(provider.token(at=NOW), options={"verify_signature": False})
     payload = json.dumps({**good, **claims}).encode()
@@ -267,7 +267,7 @@ def test_name_that_is_invalid_in_role_bindings_is_rejected(provider: Provider, n
     assert reason in (TokenReason.IDENTITY_MISSING, TokenReason.MALFORMED, TokenReason.CLAIM_MISSING)
 
 
-# When.
+# Validity periods.
 
 
 def test_token_expires_with_a_clock_skew_allowance(provider: Provider) -> None:
@@ -300,7 +300,7 @@ def test_invalid_timestamp_is_rejected(provider: Provider, value: Any) -> None:
         assert reason in (TokenReason.MALFORMED, TokenReason.CLAIM_MISSING), claim
 
 
-# Garbage.
+# Malformed tokens.
 
 DEEP = base64url(b"[" * 5000)
 LONG_NUMBER = base64url(b'{"alg":' + b"9" * 4900 + b"}")
@@ -326,7 +326,7 @@ def test_truncated_token_is_rejected(provider: Provider) -> None:
         assert rejection_reason(provider, token[:length])
 
 
-# Files of keys.
+# Key files.
 
 
 def problem(document: Any) -> str:

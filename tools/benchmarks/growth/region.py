@@ -81,8 +81,8 @@ class Region(ZoneGroup[SimulatedZone]):
 
             def have_arrived() -> bool:
                 for zone, (node, _, report) in list(self._last_reports.items()):
-                    shown = root.call(node_pb2.GetNodeRequest(name=f"nodes/{node}")).node
-                    if shown.actual_state.report_time != report.report_time:
+                    twin = root.call(node_pb2.GetNodeRequest(name=f"nodes/{node}")).node
+                    if twin.actual_state.report_time != report.report_time:
                         return False
                     del self._last_reports[zone]
                 return True

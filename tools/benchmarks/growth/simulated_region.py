@@ -1,7 +1,7 @@
 """Simulated controllers for a wide fleet in which a few zones have problems.
 
-A `SimulatedRegion` also plays its zones: it signs their events with their own keys, and records their links. Its parent
-cannot tell the difference, and a thousand zones need only one state machine and one connection.
+A `SimulatedRegion` also simulates its zones: it signs their events with their own keys, and records their links. Its
+parent cannot tell the difference, and a thousand zones need only one state machine and one connection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the load generator, and gives it orders. Nodes are numbered from 0, and orders name ranges of them."""
+"""Runs and controls the load generator. Nodes are numbered from 0, and commands apply to ranges of nodes."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ class Counters(NamedTuple):
     #: The longest heartbeat interval that is currently assigned to a node.
     longest_heartbeat_ms: int = 0
     dials: int = 0
-    #: Links of live nodes that ended without an order.
+    #: The number of live nodes' links that closed unexpectedly.
     lost_links: int = 0
     #: Heartbeats that were answered.
     heartbeats: int = 0
     reports: int = 0
     acknowledged_reports: int = 0
-    #: Commands that arrived, and those among them that had arrived before.
+    #: The number of commands received, and of duplicates among them.
     commands: int = 0
     repeated_commands: int = 0
     acknowledged_results: int = 0
@@ -48,7 +48,7 @@ class Counters(NamedTuple):
 class Swarm:
     """The nodes of one domain, which dial `address`. Use it as a context manager.
 
-    Each method raises `RuntimeError` if the program has ended, as it does when a node is refused.
+    Each method raises `RuntimeError` if the program has exited, as it does when a node is rejected.
     """
 
     def __init__(self, certificates: LocalCertificates, domain: str, address: str) -> None:
@@ -79,32 +79,33 @@ class Swarm:
 
     def point_at(self, *addresses: str) -> None:
         """Sets the addresses that nodes dial from now on."""
-        self._order("point_at", Addresses=addresses)
+        self._send_command("point_at", Addresses=addresses)
 
     def grow(self, size: int) -> range:
         """Adds nodes until there are `size`, and returns the new ones. They do not dial yet."""
         added, self.size = range(self.size, size), size
-        self._order("add", Nodes=[nodes.description(number, self._authority) for number in added])
+        self._send_command("add", Nodes=[nodes.description(number, self._authority) for number in added])
         return added
 
     def start(self, which: range, window: int = 0) -> None:
         """Connects nodes, either all at once or `window` at a time until they are live."""
-        self._order("start", which, Window=window)
+        self._send_command("start", which, Window=window)
 
     def stop(self, which: range) -> None:
-        """Closes the connections of nodes without a goodbye. They dial no more."""
-        self._order("stop", which)
+        """Closes the nodes' connections abruptly. The nodes do not redial."""
+        self._send_command("stop", which)
 
     def report_inventories(self, which: range) -> None:
         """Sends an inventory report from each node."""
-        self._order("report_inventories", which)
+        self._send_command("report_inventories", which)
         self._reports.update(which)
 
     def report_states(self, which: range, reports: int, per_s: float = 0, window: int = 0) -> None:
-        """Sends reports from the nodes in turn, in the background: at a fixed rate, with up to `window` unacknowledged,
-        or all at once.
+        """Sends reports from the nodes round-robin, in the background.
+
+        Reports are sent at a fixed rate, with up to `window` unacknowledged, or all at once.
         """
-        self._order("report_states", which, Reports=reports, PerS=per_s, Window=window)
+        self._send_command("report_states", which, Reports=reports, PerS=per_s, Window=window)
         self._reports.update(islice(cycle(which), reports))
 
     def reports_of(self, number: int) -> int:
@@ -118,10 +119,10 @@ class Swarm:
 
     def counters(self) -> Counters:
         """Returns the counters."""
-        return self._order("count")
+        return self._send_command("count")
 
     def whole_intervals_s(self, least_s: float) -> float:
-        """Rounds seconds up to whole intervals of heartbeats, in which each live node sends the same number."""
+        """Rounds a duration up to whole heartbeat intervals, so that all live nodes send equally many heartbeats."""
         interval_s = self.counters().longest_heartbeat_ms / 1000 or least_s
         return math.ceil(least_s / interval_s) * interval_s
 
@@ -134,7 +135,7 @@ class Swarm:
             time.sleep(LOOK_S)
         return True
 
-    def _order(self, verb: str, which: range = range(0), **fields: Any) -> Counters:
+    def _send_command(self, verb: str, which: range = range(0), **fields: Any) -> Counters:
         order = {"Verb": verb, "First": which.start, "Count": len(which), **fields}
         print(json.dumps(order), file=self._process.stdin, flush=True)
         assert self._process.stdout is not None

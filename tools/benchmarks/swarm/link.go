@@ -28,14 +28,14 @@ const bufferBytes = 4096
 
 var began = time.Now()
 
-// One stream of a node, on a connection of its own. Its node's lock guards it.
+// A node's stream, on a dedicated connection. Guarded by the node's lock.
 type link struct {
 	*node
 	onLive       func()
 	stream       grpc.ClientStream
 	proofs       proofs
 	silence      *time.Timer
-	welcome      *agent.Welcome // nil until it has come
+	welcome      *agent.Welcome // nil until received
 	timing       timing
 	retimed      chan struct{}
 	welcomed     time.Time
@@ -44,22 +44,22 @@ type link struct {
 	rtt          *durationpb.Duration
 	sentReports  uint64
 	signedFrames uint64
-	position     uint64 // the bytes for which receipts were asked
+	position     uint64 // the bytes for which receipts were requested
 	burst        time.Time
 	burstBytes   uint64
 }
 
 var turnstile sync.Mutex
 
-// yieldToLiveNodes lets one handshake at a time into the scheduler's queue. Real nodes have a processor each, so the
-// heartbeats of some must not wait here for the handshakes of thousands of others.
+// yieldToLiveNodes lets one handshake at a time into the scheduler's queue. Real nodes do not share a CPU, so live
+// nodes' heartbeats must not queue behind thousands of handshakes.
 func yieldToLiveNodes() {
 	turnstile.Lock()
 	defer turnstile.Unlock()
 	runtime.Gosched()
 }
 
-// A connection whose first read, which brings the server's part of the TLS handshake, yields to live nodes.
+// A connection whose first read, which receives the server's part of the TLS handshake, yields to live nodes.
 type yieldingConnection struct {
 	net.Conn
 	first sync.Once
@@ -264,5 +264,5 @@ func (l *link) sendSigned(frame *agent.ConnectRequest) {
 	l.send(frame)
 }
 
-// send ignores errors: converse learns of the end of the stream when it reads.
+// send ignores errors: converse detects a closed stream on its next read.
 func (l *link) send(frame *agent.ConnectRequest) { _ = l.stream.SendMsg(frame) }

@@ -1,7 +1,7 @@
-// The load generator of the benchmarks: many cheap nodes that speak the protocol of the agent
+// The benchmark load generator: many lightweight nodes that speak the agent protocol
 // (docs/design/node-protocol.md), each on its own connection with mutual TLS. It is not shipped.
 //
-// driver.py builds and steers it. Each order is a JSON object on standard input, and is answered with the counters.
+// driver.py builds and controls it. Each command is a JSON object on standard input, and the response is the counters.
 package main
 
 import (
@@ -22,7 +22,7 @@ import (
 var setup struct {
 	ServerName string
 	Roots      []byte             // in PEM
-	Constants  map[string]float64 // those of the agent's link, by their names in Python
+	Constants  map[string]float64 // the agent's link constants, by Python name
 }
 
 var roots = x509.NewCertPool()
@@ -35,12 +35,12 @@ type order struct {
 	Nodes        []description // for "add"
 	Addresses    []string      // for "point_at"
 	First, Count int           // the nodes to which the other verbs apply
-	Reports      int           // how many reports they make together, in turns
+	Reports      int           // the total number of reports, sent round-robin
 	PerS         float64       // the rate of these reports; 0: no limit
-	Window       int           // most nodes that connect, or reports that wait, at a time; 0: no limit
+	Window       int           // maximum connecting nodes or unacknowledged reports; 0: no limit
 }
 
-// Events since the start, by name. driver.py explains them.
+// Cumulative counters by name. driver.py documents them.
 var counters = struct {
 	sync.Mutex
 	values map[string]int
@@ -69,7 +69,7 @@ func clientTLS(certificate tls.Certificate) *tls.Config {
 	return &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: roots, ServerName: setup.ServerName}
 }
 
-// start lets the nodes dial. With a window, a node begins only when fewer than that many are not live yet.
+// start connects the nodes. A window limits how many can be connecting at once.
 func start(nodes []*node, window int) {
 	if window == 0 {
 		window = len(nodes)

@@ -18,14 +18,14 @@ import (
 	api "souverix.tools/swarm/generated/v1"
 )
 
-// What nodes.py says of a node. Messages are serialised.
+// A node's description from nodes.py. Messages are serialized.
 type description struct {
 	ID, Source, Instance                   string
 	Identity                               []byte // key and certificates in PEM
 	Hello, EncryptionKey, State, Inventory []byte
 }
 
-// A node, with what its agent keeps between links.
+// A node, with the agent state that survives reconnects.
 type node struct {
 	description
 	key         ed25519.PrivateKey
@@ -34,7 +34,7 @@ type node struct {
 	stop        context.CancelFunc
 	heartbeatMs atomic.Int64
 
-	sync.Mutex         // for the rest, and for its link
+	sync.Mutex         // guards the fields below, and the link
 	link         *link // nil unless the node is live
 	fence        *agent.Fence
 	backlog      []*agent.Report
@@ -60,7 +60,7 @@ func parsed[M proto.Message](raw []byte, into M) M { return must(into, proto.Unm
 // now has the precision of the agent's clock.
 func now() *timestamppb.Timestamp { return timestamppb.New(time.Now().Truncate(time.Microsecond)) }
 
-// run dials again and again until ctx ends. onLive is called whenever the node becomes live.
+// run redials until ctx is done. onLive is called whenever the node becomes live.
 func (n *node) run(ctx context.Context, onLive func()) {
 	plan := dialPlan{closedUntil: map[string]time.Time{}}
 	for {
@@ -76,7 +76,7 @@ func (n *node) run(ctx context.Context, onLive func()) {
 	}
 }
 
-// reportState reports new measurements: of the host, and of its component. One value is not a number, so that a zone
+// reportState reports new host and component measurements. One value is not a number, so that a zone
 // sends every report upstream at once.
 func (n *node) reportState() {
 	state := parsed(n.State, &api.ActualState{})

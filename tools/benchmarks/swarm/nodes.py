@@ -41,13 +41,13 @@ def node_id(number: int) -> str:
 
 
 def create_node_request(number: int) -> node_pb2.CreateNodeRequest:
-    """Returns the request that makes a node known."""
+    """Returns the request that registers a node."""
     desired = _desired_state(number % DECLARATIONS)
     return node_pb2.CreateNodeRequest(node_id=node_id(number), spec=_spec(number), desired_state=desired)
 
 
 def description(number: int, authority: IssuingCa) -> dict[str, str]:
-    """Returns a node as the load generator takes it (`node.go`), with a new certificate from `authority`."""
+    """Returns a node in the load generator's input format (`node.go`), with a new certificate from `authority`."""
     node, key = node_id(number), keys.new_tls_key()
     leaf = authority.issue(key.public_key(), Kind.NODE, node, datetime.now(UTC))
     chain = (leaf, *authority.intermediates)
@@ -79,7 +79,7 @@ def description(number: int, authority: IssuingCa) -> dict[str, str]:
 
 
 def as_text(raw: bytes) -> str:
-    """Returns bytes as Go reads them from JSON."""
+    """Encodes bytes for Go's JSON decoder."""
     return base64.b64encode(raw).decode()
 
 

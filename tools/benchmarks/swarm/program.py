@@ -1,4 +1,4 @@
-"""Builds the load generator. Its messages are generated from `proto/`, so it speaks the contract of this build."""
+"""Builds the load generator. Its messages are generated from `proto/`, so it speaks this build's protocol."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ def _go_build(program: Path, package: str) -> None:
 
 
 def _with_imports(file: FileDescriptor) -> set[FileDescriptor]:
-    """Returns a file of the contract, and all of the contract that it needs."""
+    """Returns a proto file and its transitive imports within the API."""
     own = (dependency for dependency in file.dependencies if dependency.package in _PACKAGES)
     return {file}.union(*map(_with_imports, own))

@@ -1,6 +1,6 @@
 package main
 
-// What agents and controllers sign: souverix/trust/agent_proofs.py and controller_proofs.py.
+// The signed message formats. See souverix/trust/agent_proofs.py and controller_proofs.py.
 
 import (
 	"crypto/ecdh"
@@ -21,7 +21,7 @@ import (
 	api "souverix.tools/swarm/generated/v1"
 )
 
-// parts puts its length in front of each value. A value is bytes, a text or a number.
+// parts length-prefixes each value. A value is bytes, a string or a number.
 func parts(values ...any) (joined []byte) {
 	for _, value := range values {
 		raw, isBytes := value.([]byte)
@@ -60,7 +60,7 @@ func (n *node) proof(controller string, nonce []byte) *agent.AgentProof {
 	return &agent.AgentProof{Signature: signature, Voucher: binding, EncryptionKey: key}
 }
 
-// replay returns the whole backlog as one signed chunk. The backlogs of the benchmarks fit.
+// replay returns the whole backlog as one signed chunk. Benchmark backlogs are small enough.
 func (n *node) replay(token []byte) *agent.ReplayChunk {
 	chunk := &agent.ReplayChunk{Number: 1, FirstSequence: n.acknowledged + 1}
 	chunk.ChainHash = digest(tagged("replay.v1", parts(n.ID, n.Source, chunk.FirstSequence)))
@@ -73,7 +73,7 @@ func (n *node) replay(token []byte) *agent.ReplayChunk {
 	return chunk
 }
 
-// signed wraps a frame for the way through a relay.
+// signed wraps a frame for forwarding by a relay.
 func (n *node) signed(frame *agent.ConnectRequest, token []byte, number uint64) *agent.ConnectRequest {
 	raw := must(proto.Marshal(frame))
 	signature := ed25519.Sign(n.key, tagged("said.v2", parts(token, number), raw))
@@ -81,14 +81,14 @@ func (n *node) signed(frame *agent.ConnectRequest, token []byte, number uint64) 
 	return &agent.ConnectRequest{Kind: &agent.ConnectRequest_Signed{Signed: wrapped}}
 }
 
-// The proofs of the frames of one stream.
+// The frame authentication state of one stream.
 type proofs struct {
 	ownKey   *ecdh.PrivateKey
 	frameKey []byte
 	frames   uint64
 }
 
-// open returns what an authenticated frame contains. A wrong proof is a fault of the product, and ends the program.
+// open returns an authenticated frame's content. An invalid proof indicates a product bug, and is fatal.
 func (s *proofs) open(authenticated *agent.AuthenticatedFrame) *agent.ConnectResponse {
 	frame, isAuthentic := parsed(authenticated.Frame, &agent.ConnectResponse{}), false
 	if s.frameKey == nil {

@@ -1,7 +1,7 @@
 package main
 
-// When a node dials, sends a heartbeat and gives up. This file mirrors souverix/node/link/dialling.py and link.py:
-// change it together with them. The numbers are theirs, and are not repeated here.
+// Dial backoff, heartbeats and timeouts. This file mirrors souverix/node/link/dialling.py and link.py:
+// keep them in sync. The constants come from those modules, and are not duplicated here.
 
 import (
 	"log"
@@ -32,7 +32,7 @@ type timing interface {
 	GetSilenceLimit() *durationpb.Duration
 }
 
-// timersOf returns the interval of heartbeats, and the silence after which a node leaves its link.
+// timersOf returns the heartbeat interval, and the timeout after which a node closes a silent link.
 func timersOf(told timing) (heartbeat, silence time.Duration) {
 	limitS := min(max(told.GetSilenceLimit().AsDuration().Seconds(), constant("MIN_SILENCE_LIMIT_S")), constant("MAX_SILENCE_LIMIT_S"))
 	heartbeatS := min(told.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_FRACTION"))
@@ -63,7 +63,7 @@ func (p *dialPlan) next() (address string, notBefore time.Time) {
 	return
 }
 
-// ended chooses the pause after a link, or an attempt at one.
+// ended chooses the backoff after a closed link or a failed dial.
 func (p *dialPlan) ended(address string, l *link) {
 	now := time.Now()
 	steady := l.welcome != nil && now.Sub(l.welcomed).Seconds() >= constant("MIN_STABLE_LINK_S")

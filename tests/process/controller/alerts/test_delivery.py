@@ -61,7 +61,7 @@ def hook() -> Iterator[WebhookReceiver]:
 
 @contextlib.asynccontextmanager
 async def run_export(root: Controller, export: Export) -> AsyncIterator[None]:
-    """Sends as the leader does. A new export after the block is like the next leader's."""
+    """Runs an export as the leader does. Each new export acts as the next leader's."""
     task = asyncio.create_task(export.run(root.replica.journal()))
     yield
     assert not task.done(), task.exception()
@@ -87,7 +87,7 @@ async def run_webhook(root: Controller, hook: WebhookReceiver, **settings: Any) 
 
 
 def types(hook: WebhookReceiver) -> list[str]:
-    """The types of the messages that a receiver accepted. It recognises repetitions by their ids."""
+    """Returns the types of the messages that a receiver has accepted, deduplicated by ID."""
     alert_types = {id_: type_.removeprefix("attention.") for id_, type_, _ in hook.accepted}
     return list(alert_types.values())
 

@@ -406,7 +406,7 @@ async def test_agent_answers_the_same_challenge_after_power_loss_during_a_quote(
     await write_records(controller, f"nodes/{NODE}", tpm_binding=read_active_binding(controller.state, ROOT, "n1"))
     await controller.create_node(NODE)
     await set_attestation_policy(controller, "kernel")
-    # One more than locks a TPM out if they count as wrong passwords.
+    # One more power cut than would lock the TPM out, if each counted as a failed authorization.
     cuts, call = [machine.swtpm.power_cut] * 4, Connection.call
 
     def call_and_cut(connection: Connection, called: Command, *arguments: Any, **more: Any) -> Any:

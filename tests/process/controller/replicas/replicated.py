@@ -47,7 +47,7 @@ class Replicas:
     def __init__(self, directory: Path, endpoint: str) -> None:
         self.federation = create_enrollment_files(directory / "federation")
         self.hosts: dict[str, Host] = {}
-        #: Each calls as an administrator.
+        #: Stubs that authenticate as an administrator.
         self.stubs: dict[str, Stub] = {}
         self._directory, self._endpoint = directory, endpoint
         self._running: dict[str, contextlib.AsyncExitStack] = {}

@@ -16,7 +16,7 @@ from tests.support.processes.starter import ProcessStarter
 from tests.support.small_disk import MIB, SmallDisk, can_mount
 from tests.unit.node.updaters.updater_harness import NOT_NOW, REFUSED, UPDATERS, Target, Updater, write_config
 
-# The component of these tests is "started" by writing down which release and configuration it reads then.
+# "Starting" the test component records the release and configuration that it would read.
 RESTART = 'cat "$DIRECTORY/current/program" "$DIRECTORY/config.json" > "$DIRECTORY/running"'
 
 
@@ -286,7 +286,7 @@ def test_recovers_from_a_kill_at_any_step(
             # The updater never reports a healthy version other than the running one.
             if seen["health"] == "ok":
                 assert read_running_marker(workdir).startswith(seen["version"])
-            # Each cut begins with the state before the verb.
+            # Each interruption starts from the state before the verb.
             updater.do("apply", target=before)
         assert updater.inspect()["version"] == target.version
         assert updater.inspect()["health"] == "ok"
@@ -357,7 +357,7 @@ def test_unusual_file_modes_do_not_block_a_non_root_user(workdir: Path, tmp_path
     program = tmp_path / "unprivileged"
     program.write_text(f'#!/bin/sh\nexec {drop} "{UPDATERS}/files" "$1"\n')
     program.chmod(0o755)
-    # The component makes such directories, too.
+    # The component creates such directories, too.
     restart = "mkdir current/cache && touch current/cache/file && chmod 555 current/cache"
     updater = Updater(program, workdir, {"DIRECTORY": str(workdir), "RESTART": restart})
     for version in "123":

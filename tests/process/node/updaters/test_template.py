@@ -42,7 +42,7 @@ def updater(tmp_path: Path, old: Target) -> Updater:
 
 
 def state(updater: Updater) -> list[str]:
-    """The version that is installed, runs and is configured."""
+    """Returns the installed, running and configured versions."""
     config = Path(updater.environment["CONFIG"])
     running = config.with_name("config.json.running")
     return [updater.inspect()["version"], running.read_text().strip(), config.read_text()]

@@ -57,7 +57,7 @@ class Host:
             self.process = subprocess.Popen(command, cwd=self.path, stderr=log)
 
     def run_until_it_has_acted(self) -> None:
-        """Waits until the service has compared the component with its target and acted on it, or has rejected."""
+        """Waits until the service has either acted on the component's target or rejected it."""
         self.start()
         signs = (
             "Error",

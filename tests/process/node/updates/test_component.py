@@ -69,7 +69,7 @@ class Program:
         self.start()
 
     def start(self, name: str = "program") -> None:
-        """As after a restart of the process, maybe with another name for the component."""
+        """Simulates a process restart, optionally renaming the component."""
         self.directory = self.directory.with_name(name)
         self.component = Component(
             name,
@@ -87,7 +87,7 @@ class Program:
         return (self.home / name).read_text().strip()
 
     def set_target(self, target: Target) -> list[UpdateState]:
-        """Writes a target, and returns how the updates since then ended, the newest first."""
+        """Writes a target, and returns the outcomes of the resulting updates, newest first."""
         before = self.record.history
         write_record(self.directory, target)
         while (pause_s := self.component.step()) < IDLE_S:

@@ -35,7 +35,7 @@ def test_values_are_optional_and_changing_them_reloads_the_release(host: Host) -
     host.update(Target(command=f"{RESTART_PREFIX}1"))
     assert len(host.restarts) == 2
 
-    # An undo names only the version. The values stay.
+    # A rollback names only the version, and keeps the values.
     host.update(host.packed("3", "listen {{ values.port }}"))
     assert host.files() == {"app.conf": "listen 2"}
     host.update(Target(version="2"))

@@ -51,7 +51,7 @@ class Box(Host):
         return ReceivedSecrets(self.store, components, lambda: keys, self.secrets_directory)
 
     def send(self, declared: str, value: str = "") -> str:
-        """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
+        """Returns why the agent rejects a configuration. `value` is the domain secret's value."""
         agent, request = self.agent(), config_only_spec(json.loads(declared))
         request.secrets[compute_secret_id(OF_DOMAIN)] = self.encrypted(value)
         asyncio.run(agent.receive(request))
@@ -105,7 +105,7 @@ def test_soak_waits_for_the_tpm_after_boot_and_retains_its_rollback_target(box: 
     box.swtpm.start()
     asyncio.run(box.agent().restore())
     box.run_for(2)
-    box.start()  # This is no boot.
+    box.start()  # A restart without a reboot.
     box.run_for(2)
     assert (box.measured, box.states(), len(box.restarts)) == (before, states, restarts + 1)
     assert box.mode() == box.mode("../config.json") == 0o640

@@ -63,7 +63,7 @@ IDLE_S = 29.0
 
 
 class Node:
-    """The updating service of a node with one component."""
+    """The updater service of a node with one component."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.state_dir, self.work_dir = path, path / "agent", path / "service"

@@ -97,18 +97,18 @@ def guessed_request(method: str, rng: random.Random, known: dict[str, list[str]]
 
 
 def _message(kind: Descriptor, rng: random.Random, name: str, level: int) -> Any:
-    made: Any = message_factory.GetMessageClass(kind)()
+    message: Any = message_factory.GetMessageClass(kind)()
     if kind.name == "Struct":
-        made["setting"] = rng.randrange(3)
+        message["setting"] = rng.randrange(3)
     elif kind.name == "Timestamp":
-        made.FromDatetime(utc_now())
+        message.FromDatetime(utc_now())
     elif not kind.full_name.startswith("google.") and level < 4:
         for field in kind.fields:
             is_updated = level < 2 and field.number == 1 and kind.name.startswith("Update")
             share = 0.8 if field.name == "domain" else 0.25
             if is_updated or NEEDED.fullmatch(field.name) or rng.random() < share:
-                _fill(made, field, rng, name, level)
-    return made
+                _fill(message, field, rng, name, level)
+    return message
 
 
 def _fill(made: Any, field: Any, rng: random.Random, name: str, level: int) -> None:

@@ -1,4 +1,4 @@
-"""Faults that the hostile zone must find. Each takes one protection out, and names the steps that show it."""
+"""Planted bugs that the hostile zone must find. Each disables a safeguard, and names the steps that expose it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.simulation.planted import plant_bug
 
 
 class Fault(NamedTuple):
-    """`steps` are rules of the state machine with their arguments. `found` is a pattern for its complaint."""
+    """A planted bug. `steps` are state machine rules with their arguments, and `found` matches the failure."""
 
     plant: Callable[[], AbstractContextManager[Any]]
     found: str
@@ -103,7 +103,7 @@ FAULTS = {
     ),
     "clash-ends-link": Fault(
         lambda: plant_bug("clash-ends-link"),
-        # The link ends again and again, so the wait for its session may be the first to fail.
+        # The link drops repeatedly, so the wait for its session may be the first to fail.
         "a write over each link|the session of zone A",
         [("reuse_the_id_of_a_domain", {"domain": "staging", "parent": "zone-a"})],
     ),

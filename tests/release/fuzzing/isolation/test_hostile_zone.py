@@ -127,7 +127,7 @@ class HostileZone(RuleBasedStateMachine):
         if demand in DEMANDS:
             self._run(fleet.as_root("global", DEMANDS[demand][0], **DEMANDS[demand][1]))
             self._run(fleet.sync())
-        # Names leak by other ways, such as chats and tickets. So he knows those of zone B's items too.
+        # Names leak through chats and tickets, so the attacker also knows the names of zone B's resources.
         self._known = {"attention": ["attention/none"], "commands": [], "conflicts": []}
         for method in ("ListAttentionItems", "ListCommands", "ListConflicts"):
             self._learn(self._run(fleet.as_root("global", method)))
@@ -319,7 +319,7 @@ class HostileZone(RuleBasedStateMachine):
         if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
             note(description)
         assert MARK not in answer.text, description
-        # The zone's log has the policies of the domains above it, and its admin may save the log.
+        # The zone's log has its ancestors' policies, and its admin may back up the log.
         assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", description
         assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{description}: {answer.refusal}"
         if method == "ReplayLog" and not answer.refusal:
@@ -333,7 +333,7 @@ class HostileZone(RuleBasedStateMachine):
         return answer
 
     def _turn_pages(self, who: str, at: str, method: str, request: Any, rng: random.Random) -> None:
-        """Sends a request. If the answer has a token, sends it again with changed ones."""
+        """Sends a request. If the response has a token, repeats the request with altered tokens."""
         for field, token in list(_tokens(self._send(who, at, method, request)))[:1]:
             for domain in ("zone-b", "zone-b", "zone-b", "global"):
                 setattr(request, field, changed_token(token, domain, rng))
@@ -349,7 +349,7 @@ class HostileZone(RuleBasedStateMachine):
 
 
 def _tokens(answer: CallOutcome) -> Iterator[tuple[str, str]]:
-    """Yields the tokens in an answer, each with the field of the request that takes it."""
+    """Yields the tokens in a response, each with the request field that accepts it."""
     for reply in answer.replies:
         for field in ("next_page_token", "resume_token"):
             if token := getattr(reply, field, ""):

@@ -13,7 +13,7 @@ from tests.unit.node.updaters.updater_harness import UPDATERS
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory that a module's machine shares with this one. The updaters are in `updaters` there."""
+    """The directory that a module's machine shares with the host. Its `updaters` subdirectory has the updaters."""
     directory = tmp_path_factory.mktemp("shared")
     if not can_mount(directory):
         pytest.skip("needs the permission to mount")

@@ -1,4 +1,4 @@
-"""A machine with podman, and what images need to run there."""
+"""A machine with podman, and the prerequisites for running images on it."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 
-# Networks of containers are made in a network namespace, so that nothing changes outside.
+# Container networks are created in a network namespace, so that the host is unaffected.
 PREPARE = """
 set -e
 cd "$0"
@@ -76,7 +76,7 @@ def machine(shared: Path) -> Iterator[Machine]:
 
 @dataclass
 class ShopProject:
-    """A web server with a volume, and a second container that can ask it."""
+    """A web server with a volume, and a second container that can query it."""
 
     shared: Path
     name: str

@@ -103,7 +103,7 @@ class Device:
         self.restart()
 
     def restart(self, *, falls_back: bool = False) -> None:
-        """Starts from the primary slot. If it falls back, the boot loader has given that up, and takes the other."""
+        """Boots the primary slot, or the other slot if the boot loader falls back."""
         primary = self.place.joinpath("primary")
         if falls_back:
             primary.write_text("A\n" if primary.read_text() == "B\n" else "B\n")

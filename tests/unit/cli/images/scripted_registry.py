@@ -88,4 +88,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def log_message(self, *_: Any) -> None:
-        """Tests read `requests`."""
+        """Logs nothing, because tests read `requests`."""

@@ -25,10 +25,10 @@ class TlsCallContext:
         self._shown = presented
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        found = {"transport_security_type": [b"ssl"]}
+        properties = {"transport_security_type": [b"ssl"]}
         if self._shown is not None:
-            found["x509_pem_cert"] = [self._shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"]
-        return found
+            properties["x509_pem_cert"] = [self._shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"]
+        return properties
 
     def peer(self) -> str:
         return "ipv4:192.0.2.7:4711"
@@ -52,7 +52,7 @@ class Region:
         self.authenticator = CertificateAuthenticator(self.held, self.controller.state, lambda: self.now)
 
     def publish_ca(self, domain: str, *certificates: Any, by: MemoryController | None = None) -> None:
-        """A parent's statement, as bootstrap makes it."""
+        """Publishes a CA as the parent does during bootstrap."""
         writer = by or self.controller
         record = records_pb2.CertificateAuthority(domain=domain, certificates=[to_der(c) for c in certificates])
         writer.submit(

@@ -60,7 +60,7 @@ def federation() -> Federation:
 
 
 def request_of(method: str, domain: str) -> Any:
-    """A request of a method that is about one domain, and node n1 of the zone where it is about a node."""
+    """Returns a method's request for a domain, and for the zone's node n1 if the method takes a node."""
     service, _, name = method.lstrip("/").rpartition("/")
     found = descriptor_pool.Default().FindServiceByName(service).methods_by_name[name]
     request: Any = message_factory.GetMessageClass(found.input_type)()

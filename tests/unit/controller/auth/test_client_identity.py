@@ -104,7 +104,7 @@ def test_certificates_of_a_retired_domain_are_rejected(region: Region) -> None:
 
 
 def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
-    """Zone a1's authority, in hostile hands, makes one that calls itself zone a2's: TLS would be content."""
+    """Zone a1's compromised CA issues a CA that claims to be zone a2's. TLS alone would accept it."""
     zone = region.tree.authorities["edge-zone-a1"]
     child_controller(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     child_controller(region.controller, "edge-zone-a2-control", "edge-zone-a2")
@@ -194,7 +194,7 @@ def test_claimed_name_must_match_the_certificate(region: Region) -> None:
             assert exc_info.value.reason == "IDENTITY_MISMATCH"
 
 
-# Certificates that are sent rather than shown to TLS.
+# Certificates that are sent in requests rather than in the TLS handshake.
 
 
 def rejection_reason(region: Region, presented: Credentials, within: timedelta = timedelta(0)) -> str:
@@ -237,7 +237,7 @@ def test_expired_certificate_still_requires_a_trusted_ca(region: Region) -> None
 
 
 def test_additional_checks_apply_to_certificates_sent_in_requests(region: Region) -> None:
-    """As of a revocation, which must end renewals, too."""
+    """For example, a revocation must also block renewals."""
 
     def refuse(client: Any) -> None:
         raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", client.fingerprint)

@@ -100,7 +100,7 @@ def test_expired_token_is_validated_again(listener: Listener) -> None:
 
 
 def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
-    """A name that fits does not make it one."""
+    """A token with a matching name is still not a certificate."""
     with identity_scope(listener.people.authenticate(Call(authorization_header(listener.token("n1"))))):
         for ask in (get_current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
             with pytest.raises(ClientRejected) as exc_info:

@@ -121,7 +121,7 @@ def test_identity_revocation_affects_only_earlier_certificates(harness: Revocati
 
 
 def test_revoking_a_ca_revokes_all_certificates_under_it(harness: RevocationHarness) -> None:
-    """The zone's authority is revoked in the region, which issued it."""
+    """The zone's CA is revoked in the region, which issued it."""
     node, own = harness.node(), issue_leaf(harness.region, "region-a")
     harness.call(node)
     authority = harness.region.tree.authorities[ZONE].certificate

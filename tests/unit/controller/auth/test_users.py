@@ -90,7 +90,7 @@ def test_token_is_rejected_if_its_certificate_is_rejected(region: Region) -> Non
 
 
 def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
-    """Certificates are no secrets: whoever has seen one can put it in a token."""
+    """Certificates are public, so anyone who has seen one can put it in a token."""
     seen, own = region.leaf(), region.leaf()
     forged = sign_token(replace(own, certificates=seen.certificates), "region-a", region.now)
     assert region.rejection_reason(forged) == "TOKEN_SIGNATURE_INVALID"

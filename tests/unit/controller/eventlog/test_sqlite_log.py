@@ -35,7 +35,7 @@ async def test_log_identity_is_fixed_at_creation(log: SqliteLog, tmp_path: Path)
 
 
 async def pragma(log: SqliteLog, text: str) -> Any:
-    """Runs a PRAGMA on the log's own connection; its value."""
+    """Runs a PRAGMA on the log's own connection, and returns its value."""
 
     def execute(connection: sqlite3.Connection) -> Any:
         return connection.execute(f"PRAGMA {text}").fetchone()

@@ -141,7 +141,7 @@ def test_nearer_rule_wins_unless_an_upstream_rule_is_enforced() -> None:
 
 
 def shuffled(value: Any, rng: random.Random) -> Any:
-    """The value with its keys in another order, and absent fields spelled in other ways."""
+    """Returns the value with reordered keys, and with other representations of absent fields."""
     if isinstance(value, dict):
         items = [(key, shuffled(item, rng)) for key, item in value.items() if item is not None]
         rng.shuffle(items)

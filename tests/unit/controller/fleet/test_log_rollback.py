@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 
 def go_on(controller: MemoryController, times: int) -> None:
-    """Records so many times that the log was set back."""
+    """Records the given number of log rollbacks."""
     key = log_rollback.rollback_record_key(ROOT, controller.name)
     for number in range(2, 2 + times):
         record = log_rollback.build_rollback_record(controller.state, ROOT, f"1-{number:016x}", controller.now_ms)

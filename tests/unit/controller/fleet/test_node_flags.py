@@ -39,7 +39,7 @@ class CountingStore(ColdSubjects):
 
 @pytest.fixture
 def shelf() -> CountingStore:
-    """Ten cold nodes, of which every other one is deleted."""
+    """Ten evicted nodes, of which every other one is deleted."""
     root = root_controller()
 
     def create(proposal: object) -> None:

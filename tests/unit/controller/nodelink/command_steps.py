@@ -45,7 +45,7 @@ async def list_deliveries(controller: Controller, name: str) -> list[Any]:
 
 
 async def wait_for_delivery(controller: Controller, name: str, state: int, node: str = "n1") -> Any:
-    """The delivery once it is in a state."""
+    """Waits until a delivery reaches a state, and returns it."""
     async with asyncio.timeout(60):
         while True:
             for delivery in await list_deliveries(controller, name):

@@ -28,7 +28,7 @@ async def controller(directory: ControllerDirectory) -> AsyncIterator[Controller
 
 @pytest.fixture
 async def relay(controller: Controller) -> ScriptedRelay:
-    """A relay that was welcomed."""
+    """A relay that has completed its handshake."""
     relay = ScriptedRelay(controller)
     await relay.handshake()
     return relay
@@ -36,5 +36,5 @@ async def relay(controller: Controller) -> ScriptedRelay:
 
 @pytest.fixture
 def own(controller: Controller) -> Credentials:
-    """The certificate of the node n1, where the controller has certificates."""
+    """Node n1's certificate, if the controller uses TLS."""
     return controller.leaf(Kind.NODE, "n1")

@@ -1,4 +1,4 @@
-"""Declares a version, and has drift corrected."""
+"""Declares a version, and enables drift correction."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class ScriptedAgent:
         shown: Credentials | None = None,
         vouching: Credentials | None = None,
     ) -> None:
-        """With TLS, the agent uses one certificate, also to confirm its key, unless another one is given for that."""
+        """With TLS, the agent's certificate also confirms its key, unless a separate certificate is given."""
         self.vouching = vouching or shown
         self.node = node
         self.source = source
@@ -61,9 +61,9 @@ class ScriptedAgent:
         return nodelink_pb2.AgentHello(node=self.node, **fields)
 
     async def handshake(self, *, answers: bool = True, **fields: Any) -> Any:
-        """Sends the handshake, and the proof if it is asked for. Returns the controller's answer.
+        """Sends the handshake, and the proof if challenged. Returns the controller's response.
 
-        With `answers`, an empty frame answers a welcome. Unlike a heartbeat, it gets no answer itself.
+        With `answers`, acknowledges a welcome with an empty frame, which unlike a heartbeat gets no response.
         """
         await self.send(hello=self.hello(**fields))
         answer = await self.receive()
@@ -200,7 +200,7 @@ class ScriptedRelay:
         vouching: Credentials | None = None,
         **fields: Any,
     ) -> Any:
-        """Connects a node, with its proof if it is asked for. Returns the answer."""
+        """Connects a node, with its proof if challenged. Returns the response."""
         key = key or agent_signing_key(node)
         fields = {"agent_instance_id": uuid.uuid4().hex, "source": source or f"s-{node}", **fields}
         hello = nodelink_pb2.AgentHello(node=node, public_key=key.public_key, **fields)

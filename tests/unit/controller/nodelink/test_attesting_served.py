@@ -155,7 +155,7 @@ async def test_invalid_statement_is_rejected_and_audited(controller: Controller,
     assert [denial.reason for denial in audited_denials(controller)] == [reasons.get(wrong, "BAD_SIGNATURE")]
     assert attestation_state(controller) == 0
     if wrong == "nonce":
-        # A statement that answers nothing uses up nothing.
+        # An unsolicited statement does not consume a challenge.
         await agent.send(attestation=agent_statement(agent, nonce))
         await until(lambda: attestation_state(controller) == VERIFIED)
 

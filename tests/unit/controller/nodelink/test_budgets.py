@@ -86,7 +86,7 @@ async def leave(controller: Controller, agent: ScriptedAgent) -> None:
 
 
 async def was_last_heard(controller: Controller, ago_ms: int) -> None:
-    """Writes a report that was paid for that long ago."""
+    """Writes a report that was charged to the budget the given time ago."""
     body = node_pb2.ActualState()
     await controller.submit(
         lambda p: p.write(

@@ -59,7 +59,7 @@ def flip(buffered: relay_pb2.BufferedReports) -> None:
 
 
 def rechain(buffered: relay_pb2.BufferedReports) -> None:
-    """As a relay would that knows the chain and has no key."""
+    """Recomputes the hash chain, as a relay without the agent's key could."""
     forged = buffered_reports(build_report(1, "v9"), build_report(2, "v2")).batch
     signature = buffered.batch.signature
     buffered.batch.CopyFrom(forged)
@@ -90,7 +90,7 @@ def sign_otherwise(buffered: relay_pb2.BufferedReports) -> None:
 
 
 def sign_as_a_replay(buffered: relay_pb2.BufferedReports) -> None:
-    """A signature that the agent gave to another end: of a replay over a session."""
+    """Uses a signature that the agent made for another purpose: a session's replay."""
     message = replay_end_message(b"token", 2, 0, buffered.batch.chain_hash)
     buffered.batch.signature = agent_signing_key("n1").sign(message)
 

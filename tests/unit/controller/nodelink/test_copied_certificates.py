@@ -119,7 +119,7 @@ async def live_in_the_zone(controller: Controller, agent_instance_id: str = "tru
 async def zone(
     tmp_path: Path, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Controller]:
-    """The root's controller, where a node of the zone strays to; sightings count at once."""
+    """The root controller, to which one of the zone's nodes strays. Sightings count immediately."""
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 0.0)
     async with ControllerDirectory(tmp_path / "above", certificate_tree).serve() as controller:
         await controller.declare("region-a")

@@ -88,7 +88,7 @@ async def node(
 
 
 def tampering_relay(controller: Controller, change: Callable[[Request], list[Request]]) -> Serve:
-    """Carries a stream to the controller, with `change` applied to the agent's frames."""
+    """Forwards a stream to the controller, with `change` applied to the agent's frames."""
     channel = controller.channel_as(controller.leaf(Kind.RELAY, "relay-1"))
 
     async def serve(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
@@ -119,7 +119,7 @@ async def test_node_works_through_an_honest_relay(
         node(controller, tmp_path, relay, on_linked=linked.append),
     ):
         await answers_its_controller(controller)
-        await until(lambda: len(nonces) > 3)  # Each answer makes the agent take a new one.
+        await until(lambda: len(nonces) > 3)  # Each response makes the agent pick a new nonce.
     assert linked == [relay]
 
 
@@ -162,7 +162,7 @@ async def test_node_retains_reports_that_a_relay_has_buffered(controller: Contro
 async def test_relay_cannot_keep_a_node_connected_by_answering_its_heartbeats(
     controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a relay would that is revoked while it carries the node."""
+    """A relay might try this if it is revoked while the node is connected through it."""
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     monkeypatch.setattr(link, "CONFIRMATION_TIMEOUT_S", 0.0)
     monkeypatch.setattr(link, "MAX_SILENCE_LIMIT_S", 2.0)

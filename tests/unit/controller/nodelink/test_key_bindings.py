@@ -38,7 +38,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDi
 
 @pytest.fixture
 async def relay(controller: Controller) -> ScriptedRelay:
-    """A relay that was welcomed, by its own certificate."""
+    """A connected relay with its own certificate."""
     relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.handshake()).HasField("welcome")
     await controller.create_node("relay-1")
@@ -226,7 +226,7 @@ async def test_buffered_reports_signed_with_an_endorsed_key_is_accepted(
     await relay.send(buffered_reports=buffered_reports("v1"))
     ack = await relay.receive_kind("buffered_reports")
     assert (ack.sequence, ack.problem) == (1, "")
-    # As if the key had been pinned in plaintext, and the node had not come by TLS since.
+    # As if the key had been pinned in plaintext, and the node had not connected over TLS since.
     first_use = reconnect_pb2.AgentKey(public_key=agent_signing_key("n1").public_key)
     await controller.submit(lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test"))
     await relay.send(buffered_reports=buffered_reports("v1"))

@@ -30,7 +30,7 @@ def reports(count: int) -> list[nodelink_pb2.Report]:
 
 
 async def come(controller: Controller, node: str, waiting: int = 3) -> ScriptedAgent:
-    """A node that has come with a backlog, and has its turn."""
+    """Connects a node that has a backlog, and waits for its replay slot."""
     agent = ScriptedAgent(controller, node, f"s-{node}")
     welcome = await agent.handshake(backlog_reports=waiting, oldest_report=1)
     assert welcome.welcome.locked
@@ -38,7 +38,7 @@ async def come(controller: Controller, node: str, waiting: int = 3) -> ScriptedA
 
 
 async def come_back(controller: Controller, node: str, waiting: int = 3) -> ScriptedAgent:
-    """A node whose whole backlog is in effect."""
+    """Connects a node, and replays its whole backlog."""
     agent = await come(controller, node, waiting)
     await agent.replay(1, *reports(waiting))
     await agent.receive("lock_released")
@@ -46,7 +46,7 @@ async def come_back(controller: Controller, node: str, waiting: int = 3) -> Scri
 
 
 async def stage_three(controller: Controller) -> ScriptedAgent:
-    """A node of whose backlog three reports are staged, and more are to come."""
+    """Connects a node, and stages only the first three reports of its backlog."""
     agent = await come(controller, "n1")
     await agent.receive("replay_turn")
     chunk = agent.chunk(1, *reports(3))

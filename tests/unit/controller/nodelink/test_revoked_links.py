@@ -27,7 +27,7 @@ from tools.lab.waiting import until
 
 
 class MtlsHarness:
-    """A controller by mutual TLS, with the nodes n1 and n2."""
+    """A controller that uses mTLS, with the nodes n1 and n2."""
 
     def __init__(self, controller: Controller, tree: CertificateTree) -> None:
         self.controller = controller

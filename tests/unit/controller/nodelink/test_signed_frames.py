@@ -28,7 +28,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> ControllerDi
 
 @pytest.fixture
 async def relay(controller: Controller) -> ScriptedRelay:
-    """A relay that was welcomed, by its own certificate."""
+    """A connected relay with its own certificate."""
     relay = ScriptedRelay(controller, shown=controller.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.handshake()).HasField("welcome")
     return relay

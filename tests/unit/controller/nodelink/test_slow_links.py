@@ -44,7 +44,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 DELAYED = connectivity_pb2.CONNECTIVITY_MODE_DELAYED
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
-#: Where the slow line is.
+#: The location of the slow link.
 PLACES = ["direct", "above the relay", "below the relay"]
 
 

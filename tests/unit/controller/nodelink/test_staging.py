@@ -32,7 +32,7 @@ def report(sequence: int, version: str = "") -> bytes:
 
 
 class Sender:
-    """An honest agent's chunks of `count` reports, `each` a chunk, from `first`."""
+    """An honest agent that sends `count` reports, numbered from `first`, in chunks of `each`."""
 
     def __init__(self, count: int = 6, reports_per_chunk: int = 2, first: int = 1) -> None:
         self.chunks: list[nodelink_pb2.ReplayChunk] = []

@@ -58,7 +58,7 @@ def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
 
 
 async def reconnect_agent(controller: Controller) -> ScriptedAgent:
-    """The node's own agent, behind its lock, with its turn."""
+    """Reconnects the node's genuine agent, which is locked and holds a replay slot."""
     agent = ScriptedAgent(controller, shown=controller.leaf(Kind.NODE, "n1"))
     welcome = await agent.handshake(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked, welcome

@@ -63,9 +63,9 @@ def check_totals(columns: NodeColumns) -> None:
     for domains in (*((d,) for d in DOMAINS), DOMAINS):
         codes = [columns.values["domain"].existing_code(domain) for domain in domains]
         sums = columns.totals.aggregate([code for code in codes if code])
-        held = [s for s in column_contents(columns).values() if s is not None and s.domain in domains]
-        assert sums.nodes == len(held)
-        connected = [summary for summary in held if summary.mode in (Mode.LIVE, Mode.DELAYED)]
+        summaries = [s for s in column_contents(columns).values() if s is not None and s.domain in domains]
+        assert sums.nodes == len(summaries)
+        connected = [summary for summary in summaries if summary.mode in (Mode.LIVE, Mode.DELAYED)]
         for name, status in REPORTED_STATUSES.items():
             values = [getattr(summary, name) for summary in connected]
             assert sums.count_confirmed(name) == values.count(status.good)
@@ -73,9 +73,9 @@ def check_totals(columns: NodeColumns) -> None:
                 values = [getattr(summary, name) for summary in connected if summary.has_limits]
                 assert sums.count_limited(name) == values.count(status.good)
         for name in ENUMS:
-            counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
+            counts: Counter[Any] = Counter(getattr(summary, name) for summary in summaries)
             assert {v: n for v, n in enumerate(sums.counts_by(name)) if n} == counts
         for name in SUMMED:
-            assert sums.total(name) == sum(getattr(summary, name) for summary in held)
+            assert sums.total(name) == sum(getattr(summary, name) for summary in summaries)
         for name in DISTRIBUTIONS:
-            assert sums.distributions[name] == Counter(getattr(s, name) for s in held)
+            assert sums.distributions[name] == Counter(getattr(s, name) for s in summaries)

@@ -71,7 +71,7 @@ class RandomFleet:
         return self.controller.state
 
     def step(self) -> None:
-        """One commit of some kind."""
+        """Writes one random commit."""
         self.controller.now_ms += self.rng.randrange(1, 100_000)
         kinds = ["spec", "desired", "report", "report", "link", "link", "lifecycle", "policy"]
         kinds += ["waiver", "delete", "move"] if self.rng.random() < 0.3 else []
@@ -249,7 +249,7 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
     """
     freshness = PartitionedFreshness(state, now_ms, unknown)
     analyzer = DriftAnalyzer(state, now_ms)
-    found = {}
+    node_views = {}
     for subject in sorted(state.domains_of_subject):
         at = find_node(state, subject) if subject.startswith("nodes/") else None
         if at is not None:
@@ -264,5 +264,5 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
             fill_target_versions(node, versions)
             fill_trust(node, state, freshness)
             pending_updates(drift).fill(node)
-            found[node.id] = node
-    return found
+            node_views[node.id] = node
+    return node_views

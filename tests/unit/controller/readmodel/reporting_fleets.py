@@ -1,4 +1,4 @@
-"""Random fleets whose nodes mostly report small changes, and have every problem that attention finds in the columns."""
+"""Random fleets whose nodes mostly report small changes, and trigger every column-based attention check."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _OFFSETS_MS = (0, 0, -400_000, 119_500, 120_400, 120_900, 400_000)
 
 
 class ReportingFleet(RandomFleet):
-    """Its nodes live in two domains, so that their items form groups."""
+    """A fleet whose nodes are in two domains, so that their attention items are grouped."""
 
     def __init__(self, seed: int, nodes: int) -> None:
         super().__init__(seed, nodes, DOMAINS[1:3])
@@ -36,7 +36,7 @@ class ReportingFleet(RandomFleet):
         self._changes_policy_next = False
 
     def step(self) -> None:
-        """One commit of some kind."""
+        """Writes one random commit."""
         rng = self.rng
         if self._changes_policy_next:
             self._changes_policy_next = False
@@ -65,7 +65,7 @@ class ReportingFleet(RandomFleet):
         self._changes_policy_next = True
 
     def change_report(self, subject: str) -> None:
-        """Reports the same as last time but for one field, or the same as the time before."""
+        """Repeats the last report with one field changed, or reverts to the report before it."""
         last = ACTUAL_STATE.read(self.state, self.homes[subject], subject) or self._report()[1]
         report = node_pb2.ActualState()
         report.CopyFrom(last)

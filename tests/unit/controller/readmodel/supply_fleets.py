@@ -21,10 +21,10 @@ def enforce_supply_policy(controller: MemoryController) -> None:
 
 
 class SupplyFleet(RandomFleet):
-    """Its nodes send the same report, so that they share comparisons across domains."""
+    """A fleet whose nodes send the same report, so that they share comparisons across domains."""
 
     def step(self) -> None:
-        """One commit of some kind."""
+        """Writes one random commit."""
         steps = [self._change_supply_policy, self._verify_releases, self.change_policy]
         self.rng.choice(steps + [super().step] * 9)()
 

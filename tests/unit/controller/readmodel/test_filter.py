@@ -33,7 +33,7 @@ CUT_OFF = "edge-a2"
 
 @functools.cache
 def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
-    """A fleet in columns and as twins, one domain of it out of reach."""
+    """A fleet as columns and as twins, with one unreachable domain."""
     fleet = RandomFleet(seed=7, nodes=40)
     for _ in range(500):
         fleet.step()
@@ -54,7 +54,7 @@ def by_columns(text: str) -> set[str]:
 
 
 def by_rows(text: str) -> set[str]:
-    """As a watch looks: row by row."""
+    """Evaluates row by row, as a watch does."""
     at, _ = fleet()
     wanted = compile_filter(text)
     return {at.columns.ids.get_id(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]}

@@ -21,7 +21,7 @@ from federation.errors import InvalidWrite
 
 
 def shape(found: Expression) -> str:
-    """The tree in brackets."""
+    """Formats the syntax tree with parentheses."""
     match found:
         case Comparison():
             return ".".join(found.path) + found.operator + found.value
@@ -44,7 +44,7 @@ def shape(found: Expression) -> str:
         ("a AND b", "(a & b)"),
         ("a=1 b=2", "(a=1 & b=2)"),
         ("a=1 AND b=2 c=3", "(a=1 & b=2 & c=3)"),
-        # OR binds more tightly than AND and than a blank (AIP-160).
+        # OR binds more tightly than both explicit and implicit AND (AIP-160).
         ("a AND b OR c", "(a & (b | c))"),
         ("a b OR c", "(a & (b | c))"),
         ("a OR b AND c", "((a | b) & c)"),
@@ -101,7 +101,7 @@ def test_grammar(text: str, wanted: str) -> None:
 )
 def test_errors_report_the_position_and_expected_input(text: str, position: int, expected: str) -> None:
     if text == "f(a)":
-        # A word alone and a group: no function is known, and no field without a comparison either.
+        # This parses as a bare word and a group, because there are no functions, and a field needs a comparison.
         assert shape(parse_filter(text)) == "(f & a)"
         return
     with pytest.raises(InvalidWrite, match=rf"invalid filter at position {position}: ") as exc_info:

@@ -77,7 +77,7 @@ def test_pages_combine_into_all_nodes_in_order(seed: int, order: list[tuple[str,
         cursor = read_cursor(json.dumps(build_cursor(at, int(rows[-1]), fields)), fields)
         now_ms += 500  # ages grow between pages
     if any(down for _, down in order):
-        # sorted() keeps the order of equal ones when it is reversed; so do pages.
+        # Like sorted(), pages keep ties in their original order when reversed.
         assert len(found) == len(wanted)
     assert found == wanted
 

@@ -47,7 +47,7 @@ from tools.lab.policies import write_policy
 
 
 class ReplicaInstance:
-    """One life of a replica's state, store and columns, on the log of a random fleet."""
+    """A replica's state, store and columns for one process lifetime, on a random fleet's log."""
 
     def __init__(self, path: Path, controller: MemoryController) -> None:
         self._path = path
@@ -113,7 +113,7 @@ class ReplicaInstance:
 
 
 def made_anew(controller: MemoryController) -> LiveColumns:
-    """Columns read from the whole log."""
+    """Returns columns rebuilt from the whole log."""
     rebuilt = LiveColumns(controller.replayed(), Changes(), lambda: controller.now_ms)
     rebuilt.start()
     while rebuilt.refresh_slice(1000):

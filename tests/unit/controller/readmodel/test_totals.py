@@ -35,7 +35,7 @@ def comparable_totals(sums: NodeSums) -> Any:
 
 
 def added_up(totals: Totals, group: list[int]) -> Any:
-    """The sums of a group, from those of its domains one by one."""
+    """Computes a group's totals by adding up its domains."""
     alone = [totals.aggregate([domain]) for domain in group]
     return (
         sum(totals.nodes for totals in alone),

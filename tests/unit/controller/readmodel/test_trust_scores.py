@@ -31,7 +31,7 @@ HOUR_MS = 3_600_000
 
 
 class TrustHarness:
-    """A node against which nothing speaks, as its region knows it."""
+    """A node without any adverse evidence, as seen by its region."""
 
     def __init__(self, tree: CertificateTree) -> None:
         region = Region(tree)

@@ -53,7 +53,7 @@ class CompactingReplica:
         self.life = asyncio.create_task(self.replica.run())
 
     async def write(self, count: int = 1) -> None:
-        """Commits of some 2 KB, which do not compress."""
+        """Writes incompressible commits of about 2 KB."""
         for _ in range(count):
             body = policy_pb2.PolicySpec(version=random.randbytes(1024).hex())
             await self.replica.journal().submit(
@@ -83,8 +83,8 @@ class CompactingReplica:
 @pytest.fixture
 async def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CompactingReplica]:
     monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", 0.01)
-    made = CompactingReplica(tmp_path, "r1")
-    await asyncio.wait_for(made.replica.wait_until_replayed(), DEADLINE_S)
-    await until(lambda: made.replica.is_leader, "leadership")
-    yield made
-    await made.stop()
+    replica = CompactingReplica(tmp_path, "r1")
+    await asyncio.wait_for(replica.replica.wait_until_replayed(), DEADLINE_S)
+    await until(lambda: replica.replica.is_leader, "leadership")
+    yield replica
+    await replica.stop()

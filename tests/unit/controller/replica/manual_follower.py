@@ -7,7 +7,7 @@ from souverix.internal.v1.content_pb2 import GetAdditionsRequest, GetAdditionsRe
 
 
 class ManualFollower:
-    """The replica r2. It is waited for from now on."""
+    """The replica r2, which the leader waits for from now on."""
 
     def __init__(self, added: ContentFeed) -> None:
         self._added = added

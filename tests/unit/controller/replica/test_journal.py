@@ -88,7 +88,7 @@ class JournalHarness:
         return str(winner.body().version) if winner is not None else None
 
     async def holding(self) -> None:
-        """From now on appends wait; one is under way when this returns."""
+        """Blocks appends. One append is in flight when this returns."""
         self.log.gate.clear()
         self.under_way = asyncio.ensure_future(self.write(0, "under way"))
         await asyncio.wait_for(self.log.waiting.wait(), 60)
@@ -145,7 +145,7 @@ async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: Jo
     bench.log.gate.clear()
     first = asyncio.ensure_future(bench.write(0))
     following: list[asyncio.Future[Any]] = []
-    # Until the append begins: how long the disk takes for it is no matter of the journal's.
+    # Waits only until the append starts, because disk latency is outside the journal's control.
     async with asyncio.timeout(60):
         while not bench.log.waiting.is_set():
             following.append(asyncio.ensure_future(bench.write(len(following) + 1)))
@@ -257,7 +257,7 @@ async def test_rejection_based_on_drafts_waits_for_their_commit(bench: JournalHa
     first = asyncio.ensure_future(bench.journal.submit(create))
     second = asyncio.ensure_future(bench.journal.submit(create))
     await asyncio.sleep(0)
-    bench.log.failures.append((LogUnavailable("no"), CommitStored.NOT_WRITTEN))  # of the one under way
+    bench.log.failures.append((LogUnavailable("no"), CommitStored.NOT_WRITTEN))  # For the append in flight.
     bench.log.failures.append((LogUnavailable("no"), CommitStored.NOT_WRITTEN))
     bench.log.gate.set()
 
@@ -353,7 +353,7 @@ async def test_abandoned_write_is_skipped(bench: JournalHarness) -> None:
 
 
 def fill(proposal: Proposal, number: int, size: int) -> None:
-    """Drafts events of some bytes together."""
+    """Drafts events with the given total size."""
     part = 100_000
     for _ in range(size // part):
         put(proposal, number, "x" * part)

@@ -22,7 +22,7 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import serve_root
 from tools.lab.waiting import until
 
-#: More than a commit takes, in events that each fit into one.
+#: Events that each fit into a commit, but together exceed its size limit.
 TOO_MUCH = ["x" * 200 * 1024] * 6
 
 

@@ -39,7 +39,7 @@ class ObservedLog(GatedLog):
 
 
 class RunningReplica:
-    """One replica and its life."""
+    """A replica and the task that runs it."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.log = ObservedLog(directory / "log.sqlite")
@@ -56,14 +56,14 @@ class RunningReplica:
         return self.life
 
     async def ready(self) -> RunningReplica:
-        """Waits until it has read its log."""
+        """Waits until the replica has read its log."""
         if self.life is None:
             self.start()
         await asyncio.wait_for(self.replica.wait_until_replayed(), DEADLINE_S)
         return self
 
     async def leader(self) -> RunningReplica:
-        """Waits until it is leader."""
+        """Waits until the replica is the leader."""
         await self.ready()
         await until(lambda: self.replica.is_leader, "leadership")
         return self
@@ -76,7 +76,7 @@ class RunningReplica:
         await self.log.close()
 
     async def write(self, version: str) -> int:
-        """Writes a policy; returns the number of its event."""
+        """Writes a policy, and returns its event's sequence number."""
         body = policy_pb2.PolicySpec(version=version)
         committed = await self.replica.journal().submit(
             lambda p: p.write("edge-a1", "policies/p1", POLICY, body, principal="user:a")

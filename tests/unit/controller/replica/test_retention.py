@@ -220,7 +220,7 @@ async def test_files_left_by_a_crash_are_deleted(leader: CompactingReplica, tmp_
 
 
 async def restart_replica(at: CompactingReplica, directory: Path, limit_bytes: int) -> CompactingReplica:
-    """Starts a replica again, with a limit of its log's disk space."""
+    """Restarts a replica with a disk space limit for its log."""
     await at.stop()
     again = CompactingReplica(directory, "r1", limit_bytes)
     await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
@@ -329,7 +329,7 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(leader: Compacting
 async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
     leader: CompactingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As in a large log, what is left of a segment is too much to be joined with the next one.
+    # As in a large log, a pruned segment is still too big to merge with the next one.
     monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)

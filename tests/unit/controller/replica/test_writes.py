@@ -68,7 +68,7 @@ class Link:
 
 
 class WriteHarness:
-    """The write path of region-a's controller; edge-a1 below it has a controller of its own, edge-a2 none."""
+    """The write path of region-a's controller. Its child edge-a1 has its own controller, and edge-a2 does not."""
 
     def __init__(self, log: GatedLog) -> None:
         self.log = log
@@ -168,7 +168,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[WriteHarness]:
     await log.close()
 
 
-# A write made here.
+# Local writes.
 
 
 async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: WriteHarness) -> None:
@@ -257,7 +257,7 @@ async def test_overlong_request_id_is_rejected(bench: WriteHarness) -> None:
         await bench.writer.execute(bench.call(request_id="x" * (MAX_REQUEST_ID_BYTES + 1)))
 
 
-# Repeats.
+# Retries.
 
 
 async def test_retried_request_executes_once_and_returns_the_original_result(bench: WriteHarness) -> None:

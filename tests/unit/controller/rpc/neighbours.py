@@ -24,8 +24,8 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),), "timeout": DE
 
 async def start_with_rbac(tree: ControllerTree) -> None:
     """Starts all controllers with RBAC enabled."""
-    for place in tree.places.values():
-        place.config = dataclasses.replace(place.config, access=AccessSection("enforce", ("user:admin",)))
+    for member in tree.places.values():
+        member.config = dataclasses.replace(member.config, access=AccessSection("enforce", ("user:admin",)))
     await tree.start()
 
 

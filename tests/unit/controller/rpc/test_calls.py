@@ -114,7 +114,7 @@ async def harness(root: Controller) -> AsyncIterator[CallHarness]:
 
 
 async def _last(call: Any) -> Any:
-    """The last answer of a stream."""
+    """Returns a stream's last response."""
     return [answer async for answer in call][-1]
 
 

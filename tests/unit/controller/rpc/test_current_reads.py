@@ -22,13 +22,13 @@ from tools.lab.waiting import DEADLINE_S, until
 
 CURRENT = (("souverix-read", "current"),)
 
-#: Fields of a node that rest on no policy.
+#: Node fields that do not depend on policies.
 RECORDS = FieldMask(paths=["id", "connectivity", "actual_state"])
 
 
 @pytest.fixture
 async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, ControllerTree]]:
-    """The root's controller, which knows of a zone below it."""
+    """The root controller, which has a child zone."""
     async with run_controller_tree(tmp_path / "tree") as tree:
         root = tree.add("global")
         tree.add("zone", "global")

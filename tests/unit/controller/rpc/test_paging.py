@@ -39,7 +39,7 @@ def policies_of(sizes: dict[str, int]) -> dict[str, policy_pb2.Policy]:
 
 
 def pages(items: dict[str, policy_pb2.Policy], size: int = 100) -> list[list[str]]:
-    """The ids on each page of a list, as a client turns them over."""
+    """Pages through a list, and returns the IDs on each page."""
     request = policy_pb2.ListPoliciesRequest(page_size=size)
     found = []
     while True:

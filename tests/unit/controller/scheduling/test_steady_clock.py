@@ -24,7 +24,7 @@ class Clocks:
         self.steady.parent_ms = lambda: self.parent_ms
 
     def advance(self, span_ms: int) -> None:
-        """Time passes."""
+        """Advances time."""
         self.wall_ms += span_ms
         self.steady_ms += span_ms
         if self.parent_ms is not None:

@@ -21,7 +21,7 @@ from controller.scheduling.time_slices import (
     TimeSlicer,
 )
 
-#: The real one, for tests that let others run.
+#: The unpatched function, for tests that yield to other tasks.
 sleep = asyncio.sleep
 
 

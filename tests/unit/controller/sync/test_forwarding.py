@@ -30,7 +30,7 @@ def creation(domain: str, policy: str, request_id: str = "") -> bytes:
 
 @pytest.fixture
 async def three_levels(tree: ControllerTree) -> ControllerTree:
-    """ "global", "region" and "zone"; "region" leaves the policies of "zone" to itself, "governed" is global's."""
+    """A root, a region and two zones. "zone" is its own master-of-record, and the region is that of "governed"."""
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")
@@ -137,7 +137,7 @@ async def test_invalid_names_are_not_forwarded(childless: ControllerTree, princi
 async def test_child_cannot_forward_for_users_of_other_domains(
     childless: ControllerTree, issued_by: str, good: bool
 ) -> None:
-    """A zone in hostile hands names the region's admin: not even for a write in the zone."""
+    """A compromised zone cannot act as the region's admin, even for a write within the zone."""
     root = childless["global"]
     child = ScriptedChild(root, "zone-control", "zone")
     await child.begin()

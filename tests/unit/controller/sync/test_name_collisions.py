@@ -61,7 +61,7 @@ async def create_node(place: Controller, domain: str, **fields: Any) -> None:
 
 
 async def gateway(controller: Controller) -> tuple[str, str]:
-    """Returns the domain and the display name of the node that a controller means by the id."""
+    """Returns the domain and the display name of the node to which a controller resolves the ID."""
     node = (await call(controller, "GetNode", name="nodes/gw-1")).node
     return node.domain, node.spec.display_name
 
@@ -178,7 +178,7 @@ async def test_bundles_report_a_collision_to_both_sides(siblings: ControllerTree
 async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
     siblings: ControllerTree, zone_of_b: str
 ) -> None:
-    """With the same domain, too, both write streams with the same names."""
+    """If the domain ID is the same too, both controllers write streams with the same names."""
     first = siblings.add("edge", "a")
     await siblings.start()
     await in_sync(first, "of-a")

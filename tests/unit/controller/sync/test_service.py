@@ -121,7 +121,7 @@ def session_tasks() -> list[str]:
 
 
 def lasting_tasks() -> int:
-    """Tasks, without the waits within them: those of the controller's own duties come and go."""
+    """Counts tasks, excluding the transient waits of the controller's background work."""
     waits = ("Queue.get", "Event.wait")
     coroutines = [task.get_coro() for task in asyncio.all_tasks()]
     return sum(getattr(coroutine, "__qualname__", "") not in waits for coroutine in coroutines)

@@ -15,7 +15,7 @@ from souverix.telemetry.port import NOOP_TELEMETRY
 
 @pytest.fixture
 def logger() -> logging.Logger:
-    """A logger outside the tree, so that nothing is set up for the other tests."""
+    """A logger outside the logging hierarchy, so that other tests are unaffected."""
     return logging.Logger("souverix.test")
 
 

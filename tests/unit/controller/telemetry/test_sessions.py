@@ -36,7 +36,7 @@ def test_batch_spans_are_limited() -> None:
     trace.update_phase(session(SyncPhase.SYNCING))
     for _ in range(1000):
         trace.ingest([], 10)
-    # The thousand may fall into two seconds.
+    # The thousand may straddle a one-second boundary.
     assert len(telemetry.spans) - 1 <= 2 * MAX_INGEST_SPANS_PER_S
 
 

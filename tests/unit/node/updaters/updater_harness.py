@@ -31,7 +31,7 @@ echo >> "$CUT_COUNTER"
 [ "$(/usr/bin/wc -l < "$CUT_COUNTER")" -ne "$CUT_BEFORE" ] || kill -KILL 0
 PATH="${PATH#*:}" exec "${0##*/}" "$@"
 """
-"""It kills its process group, which is the updater's."""
+"""A script that kills the updater's process group."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Target:
     version: str = ""
     payload: Path | None = None
     config: Path | None = None
-    #: Empty: the content is no image.
+    #: Empty unless the content is an image.
     image_id: str = ""
 
     @property
@@ -60,7 +60,7 @@ class Updater:
     own_directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     machine: Machine | None = None
-    """Where it runs. None: here."""
+    """The machine that runs the updater, or None for the host."""
 
     def variables(self, target: Target = Target()) -> dict[str, str]:
         """Returns the environment variables of a call."""
@@ -151,7 +151,7 @@ class Updater:
 
 
 PROGRAMS = ("basename", "cat", "cp", "ln", "mkdir", "mv", "readlink", "rm", "sync", "systemctl", "tar", "touch")
-"""The programs before which a verb is cut off."""
+"""The programs before which a verb is interrupted."""
 
 
 def write_config(path: Path, **values: object) -> Path:

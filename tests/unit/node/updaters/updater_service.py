@@ -18,23 +18,23 @@ from tests.unit.node.updaters.updater_harness import Target, Updater
 
 
 class Application:
-    """Is added with the program, the name and the variables of an updater."""
+    """An application that uses an updater's program, name and environment variables."""
 
     def __init__(self, start_process: ProcessStarter, updater: Updater) -> None:
-        place, name = updater.own_directory, updater.environment["SOUVERIX_COMPONENT"]
+        own_directory, name = updater.own_directory, updater.environment["SOUVERIX_COMPONENT"]
         self._updater = updater.program.name
-        self.directory = place / "applications" / name
-        self._shared = place / "state/components" / name
+        self.directory = own_directory / "applications" / name
+        self._shared = own_directory / "state/components" / name
         self._shared.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True)
         self._shared.joinpath(APPLICATION_FILE).touch()
-        settings = place / "node.toml"
+        settings = own_directory / "node.toml"
         settings.write_text(
             f'[applications]\nupdaters = ["{self._updater}"]\ndirectory = "{self.directory.parent}"\n'
             "inspect_interval_s = 1\nhealthy_s = 0.01\n"
         )
         self._process = start_process(
             "updates",
-            [sys.executable, "-P", "-m", "souverix.node.updates", settings, place / "state"],
+            [sys.executable, "-P", "-m", "souverix.node.updates", settings, own_directory / "state"],
             env={**os.environ, **updater.environment},
         )
 
@@ -64,6 +64,6 @@ class Application:
         return self.after(lambda: records.write_record(self._shared, target))
 
     def end(self, removal: str) -> tuple[UpdateState, str]:
-        """Declares it as removed or purged."""
+        """Declares the application as removed or purged."""
         target = records.Target(updater=removal)
         return self.after(lambda: records.write_record(self._shared, target))

@@ -7,7 +7,7 @@ import io
 import tarfile
 from pathlib import Path
 
-#: Each restart is noted. A component fails with the file `bad` or a bad configuration, and is degraded with `worn`.
+#: Logs each restart. A component fails with the file `bad` or a bad configuration, and is degraded with `worn`.
 ENVIRONMENT = {
     "RESTART": 'echo "$SOUVERIX_COMPONENT $(basename "$(readlink current)")" >>../restarts',
     "CHECK": "if [ -e current/bad ] || grep -qs bad config.json; then echo dead; exit 1; fi; [ ! -e worn ] || exit 75",

@@ -33,7 +33,7 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        """As after a restart of the process."""
+        """Starts the components, as after a process restart."""
         self._components: dict[str, Component] = {}
         for name in self._names:
             settings = ComponentSettings(
@@ -56,7 +56,7 @@ class Node:
             )
 
     def release(self, version: str, *files: str, name: str = "app") -> Target:
-        """Returns a target of a rollout, whose content is here."""
+        """Returns a rollout target whose content is already downloaded."""
         payloads = self.path / "components" / name / PAYLOADS_DIRECTORY
         payload = store_archive(payloads, f"program-{version}", *files)
         group = GROUP if len(self._names) > 1 else ()

@@ -48,8 +48,8 @@ class Host(Node):
         return update
 
     def files(self) -> dict[str, str]:
-        found = (path for path in self.etc.rglob("*") if path.is_file())
-        return {str(path.relative_to(self.etc)): path.read_text() for path in found}
+        paths = (path for path in self.etc.rglob("*") if path.is_file())
+        return {str(path.relative_to(self.etc)): path.read_text() for path in paths}
 
     def mode(self, path: str = "app.conf") -> int:
         return (self.etc / path).stat().st_mode & 0o7777

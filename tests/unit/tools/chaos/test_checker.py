@@ -47,7 +47,7 @@ MIDDLE, ZONE = replace(ROOT, replica="region/r2"), replace(ROOT, replica="zone")
 BACKUP, RESTORE = BackupStarted(), Restored("root", ())
 SENT, ACKNOWLEDGED = Invoked("x", "python"), Completed("x", Outcome.ACKNOWLEDGED, ("root",))
 
-#: The least that passes, without the final snapshots.
+#: The minimal passing history, without the final snapshots.
 RUN: list[Event] = [
     *(Invoked(key, "python", key in COMMANDS) for key in POLICIES | COMMANDS),
     *(replace(ACKNOWLEDGED, key=key) for key in POLICIES | COMMANDS),

@@ -60,7 +60,7 @@ def test_text_must_be_unicode(data: bytes) -> None:
 
 
 def test_errors_include_a_readable_document_name() -> None:
-    """None of them repeats a message of Python."""
+    """No error exposes a raw Python message."""
     for data, words in {
         b"": "the document is empty",
         b"\xef\xbb\xbf \n": "the document is empty",

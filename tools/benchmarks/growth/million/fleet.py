@@ -159,8 +159,8 @@ class Fleet(ZoneGroup[Z]):
             matching = f"id = {subject.partition('/')[2]} AND battery = {report.runtime.battery_pct}"
             request = node_pb2.ListNodesRequest(filter=matching, view=node_pb2.NODE_VIEW_FULL)
             nodes = self.deployment.call(ROOT, request, replica).nodes
-            shown = [node.actual_state.components[0].values for node in nodes]
-            assert shown == [report.components[0].values], f"the root shows an old report of {subject}"
+            listed_values = [node.actual_state.components[0].values for node in nodes]
+            assert listed_values == [report.components[0].values], f"the root shows an old report of {subject}"
 
     def _show_progress(self, process: RunningProcess, progress: str) -> None:
         if time.monotonic() >= self._next_progress_s:

@@ -61,7 +61,7 @@ async def test_binding_grants_access_only_to_its_members(rbac_root: Controller) 
 
 
 async def test_denial_includes_a_shell_quoted_grant_command(rbac_root: Controller) -> None:
-    """Also for names with signs that a shell would act on, as identity providers make them."""
+    """This includes names with shell metacharacters, which identity providers can issue."""
     name = "oidc:auth0|5f3c#1@corp"
     caller: Any = {"metadata": (("souverix-principal", name),)}
     error = await expect_rpc_error(rbac_root.stub.CreatePolicy(policy_in("region-a"), **caller))

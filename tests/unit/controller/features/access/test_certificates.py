@@ -25,7 +25,7 @@ from tools.lab.channels import served_certificate
 
 
 class ReloadingListener:
-    """A listener whose files are followed."""
+    """A listener that reloads its certificate files."""
 
     def __init__(self, tree: CertificateTree, credentials: ReloadedCredentials, address: str) -> None:
         self.tree = tree

@@ -49,7 +49,7 @@ class RootHarness:
         write_file(self.certificates.authority_file(domain), pem, private=False)
 
     def known(self, domain: str) -> list[str]:
-        """Serial numbers of the stated certificates, in their order."""
+        """Returns the serial numbers of the published certificates, in order."""
         stated = published_cas(self.replica.state, domain)
         return [f"{certificate.serial_number:x}" for certificate in stated]
 

@@ -21,9 +21,9 @@ async def wait_for_complete_reply(method: Any, request: Any, **call: Any) -> Any
     """Returns the first reply for which everything is read and matched."""
 
     async def reply() -> Any:
-        coverage = (found := await method(request, **call)).coverage
+        coverage = (response := await method(request, **call)).coverage
         is_unread = any(e.exposure == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ for e in coverage.gaps)
-        return None if is_unread or coverage.matching else found
+        return None if is_unread or coverage.matching else response
 
     return await until(reply, "a settled reply")
 

@@ -41,7 +41,7 @@ class AlertHarness:
         self._numbers = itertools.count(1)
 
     def put(self, *nodes: int, severity: Severity = Severity.MEDIUM) -> None:
-        """These nodes are disconnected, and no others."""
+        """Marks exactly these nodes as disconnected."""
         for node in range(9):
             subject = f"nodes/n{node}"
             messages = Condition(NODE_DISCONNECTED, DOMAIN, subject, severity, 1, "", "", nodes=1)
@@ -50,7 +50,7 @@ class AlertHarness:
         self.queue.refresh()
 
     def look(self, *, complete: bool = True) -> None:
-        """Looks for news, as the driver does."""
+        """Checks for changes, as the driver does."""
         due = self.announced.due_notifications(self.queue.items(), self.queue, self.now_s, complete=complete)
         messages = []
         for news, id_ in due:
@@ -67,7 +67,7 @@ class AlertHarness:
         self.look(**options)
 
     def restart(self) -> None:
-        """The next leader has the stored record only."""
+        """Simulates a failover, after which the leader has only the stored record."""
         stored = self.announced.to_record().SerializeToString()
         self.announced = Announcements(receivers_pb2.WebhookRecord.FromString(stored), DELAY_S)
 
@@ -118,7 +118,7 @@ def test_restart_neither_repeats_alerts_nor_misses_resolutions() -> None:
     assert messages.sent() == []
     messages.put(2)
     messages.restart()
-    # The queue of the new leader is not filled yet: nothing has ended.
+    # The new leader's queue is incomplete, so no item counts as resolved.
     messages.settle(complete=False)
     assert messages.sent() == []
     messages.settle()

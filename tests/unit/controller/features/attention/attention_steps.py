@@ -43,15 +43,15 @@ async def list_items(root: Controller, **asked: Any) -> list[attention_pb2.Atten
 async def wait_for_items(
     root: Controller, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
 ) -> list[attention_pb2.AttentionItem]:
-    """Lists until the items are as awaited."""
-    found: list[attention_pb2.AttentionItem] = []
+    """Polls until the attention items meet a condition."""
+    items: list[attention_pb2.AttentionItem] = []
 
     async def holds() -> bool:
-        found[:] = await list_items(root, **asked)
-        return condition(found)
+        items[:] = await list_items(root, **asked)
+        return condition(items)
 
     await until(holds, "the items")
-    return found
+    return items
 
 
 def acknowledge_request(item: attention_pb2.AttentionItem, **fields: Any) -> Any:

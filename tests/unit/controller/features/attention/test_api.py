@@ -57,7 +57,7 @@ async def the_item(root: Controller) -> attention_pb2.AttentionItem:
 
 
 def forge_page_token(place: str) -> str:
-    """A page token of the right form that names a place no page ends at."""
+    """Returns a well-formed page token for a position at which no page ends."""
     return encode_token(query_digest(attention_pb2.ListAttentionItemsRequest()), place)
 
 

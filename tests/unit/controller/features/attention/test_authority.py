@@ -85,7 +85,7 @@ def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
 
 
 def test_conflicting_authority_records_report_both_masters_of_record() -> None:
-    """The zone's authority was moved while it was partitioned, and both masters moved that of the cell below it."""
+    """The zone's authority moved during a partition, and both masters-of-record then transferred its child cell."""
     root, zone = tree()
     cell = "cell-1"
     zone.declare(cell, ZONE)

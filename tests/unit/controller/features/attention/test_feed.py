@@ -243,7 +243,7 @@ async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(root: Control
 
 
 async def declare_zone(root: Controller, zone: MemoryController) -> None:
-    """The root's controller stays master-of-record of the zone that another one serves."""
+    """Declares a zone that has its own controller, but keeps the root as its master-of-record."""
     declaration = DomainDeclaration(
         domain=ZONE,
         spec=domain_pb2.DomainSpec(parent=ROOT),

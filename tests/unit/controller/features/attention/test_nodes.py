@@ -103,7 +103,7 @@ class Node:
         self.root.submit(lambda p: write_policy(p, ROOT, name, body, principal="user:test"))
 
     def limit_certificate_end(self) -> None:
-        """Declares that the certificates of gateways must be valid for a day more."""
+        """Requires gateway certificates to be valid for at least another day."""
         limit = {"value": "gateway.certificate_end", "min_time_left": {"seconds": 86_400}}
         self.declare_policy("gateways", value_limits=[limit])
 
@@ -279,7 +279,7 @@ def test_out_of_range_value_is_reported_with_its_limit_and_start_time(node: Node
 
 def test_drift_start_time_ignores_unrelated_declarations(node: Node) -> None:
     def declare(policy: str, **spec: Any) -> int:
-        """Writes a policy an hour later. Returns since when the node then drifts."""
+        """Writes a policy an hour later. Returns the start time of the node's drift."""
         node.root.now_ms += HOUR_MS
         node.declare_policy(policy, **spec)
         return node.only(NODE_DRIFT).since_ms

@@ -116,7 +116,7 @@ async def run_feed(fed: FeedHarness, feed: AttentionFeed) -> AsyncIterator[None]
 
 
 def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
-    """Leaves out what depends on when a process first saw a problem."""
+    """Omits the fields that depend on when a process first saw a problem."""
     return {
         item
         if item.kind.has_start_time

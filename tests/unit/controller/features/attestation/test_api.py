@@ -81,7 +81,7 @@ async def write(controller: Controller, aspect: Aspect, body: Any, node: str = "
 async def record(
     controller: Controller, number: int, node: str = "n1", max_age_ms: int = 0
 ) -> attestation_pb2.NodeAttestation:
-    """Records that the node measured a value, of which 1 is expected."""
+    """Records a node's measurement. The expected value is 1."""
     demands = build_expectation("r")
     statement = build_statement(r=number)
     verdict = appraise(statement, demands, Baseline({"r": register_value(1)}, KEY))
@@ -283,7 +283,7 @@ async def test_quarantine_release_requires_a_new_verification(controller: Contro
     await refuses(
         grpc.StatusCode.FAILED_PRECONDITION, transition(controller, "RELEASE_FROM_QUARANTINE"), missing="attestation"
     )
-    await controller.clock.advance(seconds=0.002)  # the next millisecond, of which timestamps are made
+    await controller.clock.advance(seconds=0.002)  # Timestamps have millisecond resolution.
     await record(controller, 1)
     freed = await transition(controller, "RELEASE_FROM_QUARANTINE")
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE

@@ -19,13 +19,13 @@ METHODS = {
     for method in service.methods
 }
 READS = METHODS.keys() & {name.rpartition("/")[2] for name in READ_METHODS}
-#: They carry or replay events or files, and change no value themselves.
+#: These methods carry or replay events or files, and change no value themselves.
 WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle", "ReplayLog"}
 OF_REPLICAS = {"DeleteReplica"}
 
 
 class Auditor:
-    """Calls methods, and checks the entry of each."""
+    """Calls methods, and checks each call's audit entry."""
 
     def __init__(self, stub: Stub) -> None:
         self.stub = stub
@@ -51,7 +51,7 @@ class Auditor:
         return await send(request)
 
     async def __call__(self, method: str, verb: str, change: str, /, **fields: Any) -> Any:
-        """`change` is a part of "FIELD: OLD -> NEW"."""
+        """Calls a method, and checks its audit entry. `change` is a substring of "FIELD: OLD -> NEW"."""
         why = f"reason for {method} {verb}"
         reply = await self.call(method, why, **fields)
         record = (await self.call("ListAuditEntries", action=verb, principal="operator")).entries[0].record

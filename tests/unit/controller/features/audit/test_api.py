@@ -108,7 +108,7 @@ async def test_late_entries_are_ordered_by_their_timestamp(federation: UnlinkedF
     zone = await federation.start_below(root, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(0, 8, 2):
         await audit(zone, number, "edge-zone-a1")
-        await root.clock.advance(seconds=0.002)  # Entries of one millisecond have no order in time.
+        await root.clock.advance(seconds=0.002)  # Entries within a millisecond are unordered.
         await audit(root, number + 1)
         await root.clock.advance(seconds=0.002)
     await root.receive_from(zone)

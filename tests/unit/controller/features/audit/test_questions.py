@@ -236,7 +236,7 @@ async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Pa
 
         await root.stop()
         await until(lambda: not zone.links.link_up(root.name), "the cut")
-        await create("n2", "rollout")  # No client can claim a controller's way.
+        await create("n2", "rollout")  # A client cannot claim an origin that is reserved for controllers.
         [record] = await list_audit_records(zone, resource="n2")
         assert (record.justification, record.reason) == ("new mast", "UNCONFIRMED")
         assert record.origin == audit_pb2.AUDIT_ORIGIN_API

@@ -27,7 +27,7 @@ __all__ = ["leader"]
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory for backups. Every trial succeeds."""
+    """The backup directory. Every restore drill succeeds."""
 
     async def trial(*_: str, stdin: bytes) -> bytes:
         return b""
@@ -39,7 +39,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def earlier(directory: Path, year: int) -> Path:
-    """Leaves a backup that was made while the clock showed this year."""
+    """Creates a backup that is dated in the given year."""
     path = directory / f"zone-control-r1-{year}0101T000000Z.tar"
     path.touch()
     return path

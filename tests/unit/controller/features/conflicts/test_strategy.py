@@ -35,7 +35,7 @@ async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
 
 
 async def disagree(pair: ConflictingPair) -> conflict_pb2.Conflict:
-    """The zone writes, then the root in its place. Returns the recorded conflict."""
+    """Writes at the zone, and then at the root under autonomy. Returns the recorded conflict."""
     top, zone, hlc = pair.root, pair.zone, ms_to_hlc(time.time_ns() // 1_000_000)
     await top.receive_from(zone)
     await zone.write(POLICY, policy_pb2.PolicySpec(version="zone"), hlc=hlc)

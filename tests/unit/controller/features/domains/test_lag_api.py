@@ -27,7 +27,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @pytest.fixture
 def now(tmp_path: Path) -> int:
-    """The present minute. The 50 hours before were measured, except the last 30 minutes."""
+    """The current minute. The 50 hours before were measured, except the last 30 minutes."""
     now = int(time.time()) // 60
     history = LagHistory(tmp_path / "lag")
     for ago in range(30, 3000):

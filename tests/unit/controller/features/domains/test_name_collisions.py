@@ -62,7 +62,7 @@ async def wait_for_key(controller: Controller, key: Key) -> None:
 
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
-    """Both zones have a node gw-1. That of `OURS` has the tag "pci", and has lost its id."""
+    """Both zones have a node gw-1. The one in `OURS` has the tag "pci", and has lost its id."""
     async with run_controller_tree(tmp_path) as tree:
         root, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
         await start_with_rbac(tree)

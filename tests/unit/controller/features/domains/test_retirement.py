@@ -72,7 +72,7 @@ async def retire(controller: Controller, domain: str, **fields: Any) -> Any:
 
 
 async def close_zone(tree: ControllerTree) -> None:
-    """Switches the zone off, and waits until the root knows that."""
+    """Stops the zone, and waits until the root knows that."""
     await tree["zone"].stop()
     await shows(tree["global"], "CONTROLLER_DISCONNECTED")
 

@@ -241,7 +241,7 @@ async def test_enrollment_listener_and_main_api_serve_separate_services(zone: En
 
 
 def expired_credentials(zone: EnrollmentHarness, name: str, days: float, kind: Kind = Kind.NODE) -> Credentials:
-    """Credentials that ended so many days ago."""
+    """Returns credentials that expired the given number of days ago."""
     begun = utc_now() - timedelta(days=days, hours=1)
     directory = zone.federation.certificates.issue(DOMAIN, kind, name, at=begun, lifetime=timedelta(hours=1))
     return TrustFiles.in_directory(directory).read()
@@ -355,7 +355,7 @@ def mutate(rng: random.Random, data: bytes) -> bytes:
 async def test_arbitrary_input_returns_a_well_formed_status(
     zone: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Requests near to good ones: nothing takes effect, and the good one does afterwards."""
+    """Mutations of a valid request have no effect, and the valid request still succeeds afterwards."""
     monkeypatch.setattr(AttemptLimiter, "wait_s", lambda *_: 0.0)
     rng, token, key = random.Random(1), await zone.token(node="edge-7"), new_tls_key()
     old = expired_credentials(zone, "edge-8", days=1)

@@ -54,7 +54,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[EnrollmentHarness]:
 
 
 def leaf(zone: EnrollmentHarness, name: str, age: timedelta, kind: Kind = Kind.NODE) -> Path:
-    """A directory with a certificate of a day, made so long ago."""
+    """Returns a directory with a one-day certificate of the given age."""
     return zone.federation.certificates.issue(DOMAIN, kind, name, at=utc_now() - age, lifetime=DAY)
 
 
@@ -141,7 +141,7 @@ async def test_machine_automatically_recovers_an_expired_certificate(zone: Enrol
 async def test_machine_automatically_recovers_a_future_dated_certificate(
     zone: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after clocks of a whole site ran ahead for a while."""
+    """This happens after a whole site's clocks were temporarily ahead."""
     monkeypatch.setattr(renewing, "POLL_S", 0.05)
     directory, stop = leaf(zone, "edge-7", -6 * DAY), asyncio.Event()
     made_ahead = read(directory).leaf

@@ -1,4 +1,4 @@
-"""Machines with simulated TPMs whose calls a test makes one by one, at a running controller."""
+"""Machines with simulated TPMs, which a test drives call by call against a running controller."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def expect_rpc_status(call: Any, words: str) -> grpc.StatusCode:
 
 
 class TpmSite:
-    """The controller, and a relay through which machines link."""
+    """The controller, and a relay through which machines connect."""
 
     def __init__(
         self, zone: EnrollmentHarness, stack: contextlib.AsyncExitStack, new_tpm: Callable[..., Swtpm]
@@ -77,7 +77,7 @@ class TpmSite:
         return machine
 
     async def bound(self, node: str = "n1") -> Machine:
-        """Returns a machine that has enrolled from a list, and is linked."""
+        """Returns a connected machine that has enrolled with a registered endorsement key."""
         machine = await self.machine()
         await self.list(machine, node)
         assert not await machine.enroll()
@@ -92,7 +92,7 @@ class TpmSite:
         return machine
 
     async def list(self, machine: Machine, node: str, number: int = 0, domain: str = DOMAIN, **labels: str) -> None:
-        """Writes an entry without the checks of the API, as two controllers can. No node: deletes it."""
+        """Writes an entry without API validation, as concurrent controllers can. Without a node, deletes it."""
         key = machine.swtpm.fingerprints[number]
         entry = endorsement_pb2.EndorsementKeySpec(fingerprint=key, node=node, labels=labels)
         await self._write(domain, hardware.get_entry_subject(key), ENDORSEMENT_KEY, entry, exists=bool(node))
@@ -191,7 +191,7 @@ class Machine:
         )
 
     async def enroll(self, token: str = "", claim: join_pb2.TpmClaim | None = None) -> str:
-        """Returns why it waits. Empty: it has its certificate."""
+        """Returns why the enrollment is pending, or an empty string once the machine has its certificate."""
         reply = await self.site.zone.join.EnrollByTpm(await self.proof(claim or await self.claim(token)))
         if not reply.pending.message:
             self.own = self.site.credentials(self.keys.tls, reply.issued)
@@ -224,7 +224,7 @@ class Machine:
                 return frame
 
     async def recover(self, key: TlsKey | None = None) -> Credentials:
-        """Gets the successor of its certificate, for the same key or another."""
+        """Obtains a replacement certificate, for the same key or another."""
         join, key = self.site.zone.join, key or self.own.key
         nonce = (await join.BeginRecovery(join_pb2.BeginRecoveryRequest())).nonce
         request = await asyncio.to_thread(new_csr, key)

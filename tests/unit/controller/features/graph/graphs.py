@@ -14,15 +14,15 @@ def edge(start: str, end: str) -> Edge:
 
 
 def both_ways(edges: Iterable[Edge]) -> EdgesOf:
-    held = sorted(set(edges))
-    return lambda vertex: [e for e in held if vertex in (e.start, e.end)]
+    unique_edges = sorted(set(edges))
+    return lambda vertex: [e for e in unique_edges if vertex in (e.start, e.end)]
 
 
 def outgoing_edges(edges: Iterable[Edge]) -> EdgesOf:
-    held = sorted(set(edges))
-    return lambda vertex: [e for e in held if e.start == vertex]
+    unique_edges = sorted(set(edges))
+    return lambda vertex: [e for e in unique_edges if e.start == vertex]
 
 
 def incoming_edges(edges: Iterable[Edge]) -> EdgesOf:
-    held = sorted(set(edges))
-    return lambda vertex: [e for e in held if e.end == vertex]
+    unique_edges = sorted(set(edges))
+    return lambda vertex: [e for e in unique_edges if e.end == vertex]

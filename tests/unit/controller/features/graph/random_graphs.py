@@ -1,4 +1,4 @@
-"""Strategies of Hypothesis for small graphs."""
+"""Hypothesis strategies for small graphs."""
 
 from __future__ import annotations
 

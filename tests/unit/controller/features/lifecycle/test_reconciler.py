@@ -48,7 +48,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @contextlib.asynccontextmanager
 async def run_reconciler(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
-    """The reconciler, run under the present leadership."""
+    """Runs the reconciler in the current leadership term."""
     controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
     leader_task = LifecycleReconciler(controller.replica)
     task = asyncio.create_task(leader_task.run(controller.replica.journal()))
@@ -114,7 +114,7 @@ async def test_health_reports_degrade_and_recover_a_node(controller: Controller)
 async def test_last_report_of_a_connected_node_is_reevaluated_after_a_delay(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Health that was bad already when an operator ended a maintenance is not reported a second time."""
+    """A node that was already unhealthy when its maintenance ended does not report its health again."""
     monkeypatch.setattr("controller.fleet.lifecycle.evidence.REPORTED_WITHIN_MS", 500)
     monkeypatch.setattr("controller.features.lifecycle.reconciler.REPORTED_WITHIN_MS", 500)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000

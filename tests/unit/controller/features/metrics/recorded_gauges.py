@@ -29,7 +29,7 @@ FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 
 async def record_gauges(
     root: Controller, directory: Path, certificates: Sequence[CertificateSignal] = ()
 ) -> AsyncIterator[RecordingTelemetry]:
-    """Gauges a controller."""
+    """Records a controller's gauges."""
     telemetry = root.replica.telemetry = RecordingTelemetry()
     links = Links()
     links.attach(root.replica, BlobStore(directory / "values"), Mock())

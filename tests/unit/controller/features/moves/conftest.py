@@ -13,7 +13,7 @@ from tests.unit.controller.linked_federation import ControllerTree, run_controll
 
 @pytest.fixture
 async def tree(tmp_path: Path) -> AsyncIterator[ControllerTree]:
-    """The zone has a node and a policy, and the root has both."""
+    """A tree whose zone has a node and a policy, both replicated to the root."""
     async with run_controller_tree(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)

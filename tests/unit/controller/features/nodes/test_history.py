@@ -197,7 +197,7 @@ async def test_unavailable_times_are_rejected(upgraded: Controller, monkeypatch:
 
 @seeds(1, thorough=3)
 async def test_historical_view_matches_the_state_replayed_to_that_commit(root: Controller, seed: int) -> None:
-    """On a random history, records read back to a commit are those of the state folded up to it."""
+    """For a random history, reading records as of a commit equals replaying the log up to that commit."""
     fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
     replica.state = fleet.controller.replayed()
@@ -225,7 +225,7 @@ async def test_historical_view_matches_the_state_replayed_to_that_commit(root: C
 
 @pytest.mark.parametrize("seed", range(2))
 async def test_historical_list_matches_the_list_at_that_time(root: Controller, seed: int) -> None:
-    """On a random history, all nodes read back at once, by the log since, are those of the state folded up to then."""
+    """For a random history, listing all nodes as of a time equals replaying the log up to that time."""
     fleet = RandomFleet(seed, nodes=5)
     replica = root.replica
     commits = fleet.controller.commits

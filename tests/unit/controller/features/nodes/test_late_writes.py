@@ -23,7 +23,7 @@ NODE = "nodes/n1"
 
 
 async def declare_zone(root: Controller) -> MemoryController:
-    """A zone below the root, its controller in memory."""
+    """Declares a child zone of the root, with an in-memory controller."""
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
     zone.state = FederationState(zone.name, Ed25519Verifier(), bytes.fromhex(root.config.trust.root_public_key))
     declaration = DomainDeclaration(

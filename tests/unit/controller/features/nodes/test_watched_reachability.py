@@ -1,4 +1,4 @@
-"""A node watch notices every change of reachability, also across a reconnect."""
+"""A node watch notices every change of reachability, even across a reconnect."""
 
 from __future__ import annotations
 

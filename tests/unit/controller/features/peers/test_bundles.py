@@ -57,7 +57,7 @@ def payloads_of(controller: Controller) -> Payloads:
 
 
 async def written_for(root: Controller, zone: Controller) -> bytes:
-    """A bundle of more events than are proposed to the zone's log at once."""
+    """Returns a bundle with more events than fit in one of the zone's proposals."""
     spec = policy_pb2.PolicySpec(display_name="p" * (MAX_PROPOSAL_BYTES // POLICIES_A_COMMIT))
     for commit in range(COMMITS):
         subjects = [f"policies/p{commit}-{number}" for number in range(POLICIES_A_COMMIT)]
@@ -77,14 +77,14 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
 
 
 def brought(stub: Any, data: bytes) -> Any:
-    """The call that brings a file."""
+    """Starts an `ImportBundle` call with the given file."""
     size = 1024 * 1024
     requests = [controller_pb2.ImportBundleRequest(data=data[at : at + size]) for at in range(0, len(data), size)]
     return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
 
 
 def count_received(zone: Controller) -> int:
-    """Events of the root that the zone's log holds."""
+    """Returns the number of root events in the zone's log."""
     return sum(
         stream_state.received
         for stream, stream_state in zone.state.streams.items()

@@ -35,7 +35,7 @@ async def zone(federation: UnlinkedFederation, root: Controller) -> Controller:
 
 
 async def take_over(root: Controller) -> None:
-    """Forces the zone's authority up, without the zone hearing of it."""
+    """Forces a transfer of the zone's authority upstream, without notifying the zone."""
     request = domain_pb2.TransferAuthorityRequest(
         domain="edge-zone-a1", to_controller=root.name, force=True, reason="site lost"
     )

@@ -139,22 +139,22 @@ async def create_artifact(controller: Controller, domain: str, artifact: str, ve
 
 async def get_policy(controller: Controller, name: str = NAME) -> policy_pb2.Policy:
     reply = await controller.stub.GetPolicy(policy_pb2.GetPolicyRequest(name=name), **ADMIN)
-    found: policy_pb2.Policy = reply.policy
-    return found
+    policy: policy_pb2.Policy = reply.policy
+    return policy
 
 
 async def get_rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ADMIN)
-    found: rollout_pb2.Rollout = reply.rollout
-    return found
+    rollout: rollout_pb2.Rollout = reply.rollout
+    return rollout
 
 
 async def wait_for_rollout(controller: Controller, holds: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout fulfils a condition, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
-        while not holds(found := await get_rollout(controller, name)):  # noqa: ASYNC110
+        while not holds(rollout := await get_rollout(controller, name)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-    return found
+    return rollout
 
 
 def assigned_version(controller: Controller, node: str, domain: str = "zone") -> str:

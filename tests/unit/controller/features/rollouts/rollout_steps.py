@@ -93,8 +93,8 @@ async def set_constraints(controller: Controller, **spec: Any) -> None:
 
 async def get_rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name))
-    found: rollout_pb2.Rollout = reply.rollout
-    return found
+    rollout: rollout_pb2.Rollout = reply.rollout
+    return rollout
 
 
 async def explain_rollout(
@@ -132,9 +132,9 @@ def step_state(controller: Controller, node: str) -> StepPhase | None:
 async def wait_for_rollout_state(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout is in a state, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
-        while (shown := await get_rollout(controller, name)).state != state:  # noqa: ASYNC110
+        while (rollout := await get_rollout(controller, name)).state != state:  # noqa: ASYNC110
             await asyncio.sleep(0.25)
-    return shown
+    return rollout
 
 
 async def respond(controller: Controller, node: str, to: str, expected: StepPhase, **fields: Any) -> None:

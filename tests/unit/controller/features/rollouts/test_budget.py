@@ -44,7 +44,7 @@ def continue_empty(site: SimulatedController) -> None:
 
 
 def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None]) -> bool:
-    """Runs a tree with bad links and restored logs. Returns whether too many nodes were ever in an update."""
+    """Runs a tree with unreliable links and restores. Returns whether too many nodes ever updated at once."""
     rng = random.Random(seed)
     budget = rng.randint(1, 12)
     root = SimulatedController("global", None, budget)
@@ -76,7 +76,7 @@ def is_exceeded(seed: int, after_restore: Callable[[SimulatedController], None])
         for _ in range(rng.randint(0, 3)):
             if messages:
                 message = rng.choice(messages)
-                if rng.random() < 0.5:  # Otherwise, it arrives once more.
+                if rng.random() < 0.5:  # Otherwise, it is delivered again.
                     messages.remove(message)
                 if rng.random() < 0.7:
                     message()

@@ -98,12 +98,12 @@ class RotationTree:
         owner = host.authenticator.authenticate_der(to_der(own.leaf))
 
         def record(proposal: Proposal) -> None:
-            public_key, held = (
+            public_key, installed_trust = (
                 key.public_key().public_bytes_raw(),
                 summarize_installed_trust(own) if follows else None,
             )
             draft_pin(proposal, domain, node, public_key, reconnect_pb2.EncryptionKey(), owner)
-            draft_trust_chain(proposal, domain, node, owner, own.certificates, held)
+            draft_trust_chain(proposal, domain, node, owner, own.certificates, installed_trust)
 
         await host.replica.journal().submit(record)
         return own, key

@@ -137,7 +137,7 @@ async def test_keys_are_never_wrapped_for_an_unauthenticated_key(
     await tree["zone"].stop()
     reconciler = region.host.get(SecretKeyReconciler)
 
-    # With TLS, the zone's own word is not enough.
+    # With TLS, the zone's own claim is not enough.
     with (  # noqa: PT012
         monkeypatch.context() as patch,
         pytest.raises(CertificateRejected, match="no accompanying certificate"),
@@ -214,7 +214,7 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: C
         )
     )
     await until(lambda: count_exclusions(root.state, "global"), "the revocation")
-    with suppress(RebuildRequired):  # The news can come before it serves.
+    with suppress(RebuildRequired):  # The revocation can arrive during startup.
         await zone.start()
     await until(zone.host.failure.done, "the news of its revocation")
     await zone.stop()

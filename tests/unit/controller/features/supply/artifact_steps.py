@@ -48,8 +48,8 @@ async def wait_for_artifact(root: Controller, holds: Any) -> artifact_pb2.Artifa
         artifact = await get_artifact(root)
         return artifact if holds(artifact) else None
 
-    found: artifact_pb2.Artifact = await until(matching, "the artifact")
-    return found
+    matched: artifact_pb2.Artifact = await until(matching, "the artifact")
+    return matched
 
 
 def upload_requests(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomRequest]:
@@ -66,7 +66,7 @@ def cyclonedx_sbom(count: int = 3) -> bytes:
 async def report_sbom(
     root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
 ) -> str:
-    """A node of the root's domain with an SBOM, as a report of its agent leaves it."""
+    """Adds a root domain node with an SBOM, as if its agent had reported it."""
     inventory = observation_pb2.Inventory(hostname=f"{node}-{sequence}")
     inventory.observe_time.FromMilliseconds(NOW_MS + sequence)
     digest = ""

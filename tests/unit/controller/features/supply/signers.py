@@ -1,6 +1,4 @@
-"""Signers of a test supply chain: keys and certificates made here, and envelopes made with the libraries that real
-signers use.
-"""
+"""Signers for a test supply chain, with generated keys and certificates. Envelopes use real signing libraries."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ BUILDER = "https://build.example/v1"
 
 
 def encode_public_key(key: Any) -> str:
-    """A public key as a policy names it."""
+    """Returns a public key in policy format."""
     pem: bytes = key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     return pem.decode()
 
@@ -39,7 +37,7 @@ def public_key(signer: CryptoSigner) -> Any:
 
 
 def public_pem(signer: CryptoSigner) -> str:
-    """The public key of an ecosystem signer, as a policy names it."""
+    """Returns an ecosystem signer's public key in policy format."""
     return encode_public_key(public_key(signer))
 
 
@@ -96,7 +94,7 @@ def image_spec(*envelopes: artifact_pb2.SignedEnvelope, **fields: Any) -> artifa
 def trusted_signer(
     signer: CryptoSigner, *uses: Any, name: str = "build-system", **fields: Any
 ) -> artifact_pb2.TrustedSigner:
-    """An entry of a policy for a signer's key."""
+    """Returns a policy entry for a signer's key."""
     return artifact_pb2.TrustedSigner(name=name, public_key_pem=public_pem(signer), uses=uses, **fields)
 
 
@@ -141,8 +139,8 @@ def _certificate(
     path_length: int | None = None,
     until_ms: int = 0,
 ) -> x509.Certificate:
-    held = getattr(authority, "certificate", None)
-    issuer = held.subject if held is not None else _name(own)
+    certificate = getattr(authority, "certificate", None)
+    issuer = certificate.subject if certificate is not None else _name(own)
     usage = x509.KeyUsage(not ca, False, False, False, False, ca, ca, False, False)
     return (
         x509.CertificateBuilder()

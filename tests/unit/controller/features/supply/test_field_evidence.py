@@ -218,7 +218,7 @@ def test_payload_signature_can_use_either_rsa_padding() -> None:
 
 
 def test_untrusted_certificates_do_not_invalidate_a_trusted_key(builder: CryptoSigner) -> None:
-    """They may be of another tree; a root that the policy names for others changes nothing."""
+    """They may belong to another PKI. A root CA that the policy trusts for other signers has no effect."""
     signed = signed_envelope(builder, slsa_provenance())
     signed.certificates.extend(der_chain(FactoryCa("own-ca").issue("builder", public_key(builder))))
     factory = artifact_pb2.TrustedSigner(

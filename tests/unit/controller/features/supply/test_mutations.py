@@ -36,7 +36,7 @@ VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:
-    """The bytes with one to three faults."""
+    """Returns the bytes with one to three mutations."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 3)):
         at = rng.randrange(len(changed) + 1) if changed else 0

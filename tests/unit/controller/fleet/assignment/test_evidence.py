@@ -23,7 +23,7 @@ UNKNOWN = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
 def step(
     state: StepPhase = StepPhase.UPDATING, since_ms: int = 0, known: node_pb2.RuntimeHealth = OK
 ) -> assignment_pb2.Step:
-    """A step to bring version 2.0 to a node. It has been in its state since `since_ms` after it began."""
+    """Returns a step to version 2.0, which entered its state `since_ms` after it started."""
     return assignment_pb2.Step(
         state=state.value,  # type: ignore[arg-type]
         id="step-1",

@@ -1,4 +1,4 @@
-"""Statements, policies and records of attestation for tests."""
+"""Builds attestation statements, policies and records."""
 
 from __future__ import annotations
 
@@ -29,5 +29,5 @@ def build_expectation(
     rules: Mapping[str, set[int]] | None = None,
 ) -> EffectiveAttestationPolicy:
     """Returns an expectation with pinned registers and per-register rules."""
-    made = tuple((name, frozenset(map(register_value, allowed))) for name, allowed in (rules or {}).items())
-    return EffectiveAttestationPolicy(made, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)
+    allowed_values = tuple((name, frozenset(map(register_value, allowed))) for name, allowed in (rules or {}).items())
+    return EffectiveAttestationPolicy(allowed_values, frozenset(pinned), 3_600_000, MAX_AGE_MS, on_failure)

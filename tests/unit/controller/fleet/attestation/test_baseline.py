@@ -48,7 +48,7 @@ class Host(NamedTuple):
 
 
 def update(version: int = 0, config: int = 0, program: int = 0) -> Update:
-    """An update to a version, which brings the gateway with the same number, or to a configuration."""
+    """Returns an update to a configuration, or to a version that installs the gateway with the same number."""
     update = Update(component="gateway")
     if version:
         update.version = f"{version}.0"
@@ -169,7 +169,7 @@ def test_operator_accepted_measurements_override_those_of_the_update() -> None:
 def test_previous_version_is_recognized_without_artifact_measurements(back_to: str, holds: bool) -> None:
     sent = update(2, config=2, program=2)
     baseline = accept_installed_updates(add_planned_update(first_baseline(), sent), reports(2, 2), NOW_MS)
-    # Another configuration does not change which version is the one before.
+    # A configuration change does not affect which version is the previous one.
     baseline = add_planned_update(baseline, update(config=3))
     baseline = accept_installed_updates(baseline, reports(2, 3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version=back_to))
@@ -185,7 +185,7 @@ def test_version_that_was_never_attested_is_not_recognized() -> None:
 
 
 def beside(version: int) -> Update:
-    """An update of another component, which brings the other file with the same number."""
+    """Returns an update of another component, which installs the other file with the same number."""
     update = Update(component="beside", version=f"{version}.0")
     update.measurements.files.add(name=BESIDE, digest=register_value(version))
     return update

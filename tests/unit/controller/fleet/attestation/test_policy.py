@@ -81,7 +81,7 @@ def test_policies_combine_and_the_strictest_setting_wins() -> None:
     assert above.pinned == {"agent.program"}
     assert below.pinned == {"agent.program", "files"}
     assert (below.on_failure, below.max_age_ms) == (QUARANTINE, 900_000)
-    # Twice within the time that a verification counts.
+    # Twice per verification's validity period.
     assert below.interval_ms == 450_000
     for number in range(1, 5):
         verdict = appraise(

@@ -100,7 +100,7 @@ def test_verification_expires_even_if_the_expiry_is_not_recorded() -> None:
     assert aged.state == Integrity.EXPIRED
     assert aged.previous_state == Integrity.VERIFIED
     assert record(aged, AttestationVerdict(AttestationEvidence.AGED), end_ms + 1) is None
-    # Verified again before it was recorded: it had expired all the same.
+    # The node was verified again before its expiry was recorded, but the expiry still counts.
     again = record(entry, came(1), end_ms)
     assert not again.renewal
     assert again.previous_state == Integrity.EXPIRED

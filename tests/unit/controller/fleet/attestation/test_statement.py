@@ -149,7 +149,7 @@ def test_mutated_statement_never_verifies_with_different_content() -> None:
         except (DecodeError, StatementRejected):
             rejection += 1
             continue
-        # A flipped bit may lie where protobuf reads nothing.
+        # Protobuf may ignore the flipped bit.
         assert statement == original
         assert statement.get_parts("b") == original.get_parts("b")
     assert rejection > 1_900

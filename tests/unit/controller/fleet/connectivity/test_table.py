@@ -341,7 +341,7 @@ INTERVAL_S = 50.0
 
 @dataclass
 class Model:
-    """One node by plain arithmetic."""
+    """A simple reference model of one node."""
 
     mode: Mode = Mode.UNKNOWN
     linked_s: float | None = None

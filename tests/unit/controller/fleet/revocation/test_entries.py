@@ -28,7 +28,7 @@ NOBODY = "user:nobody"
 
 
 class Clock:
-    """A time that a test moves."""
+    """A manual clock."""
 
     def __init__(self, now_ms: int = 0) -> None:
         self.now_ms = now_ms
@@ -40,7 +40,7 @@ class Clock:
 def state_revocation(
     by: MemoryController, domain: str, before_s: int | None = None, expire_s: int | None = None
 ) -> None:
-    """One of a fingerprint, or of n1's certificates before a time."""
+    """Writes a revocation of a fingerprint, or of n1's certificates issued before a time."""
     spec = revocation_pb2.RevocationSpec(reason="lost")
     if before_s is None:
         spec.certificates.fingerprint = ONE

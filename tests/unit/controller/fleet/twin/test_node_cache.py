@@ -48,7 +48,7 @@ def test_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
             kept.fill(node_pb2.Node(), fleet.state, at, freshness)
         return compose.call_count
 
-    # Nodes with concurrent values are never kept.
+    # Nodes with concurrent values are never cached.
     keepable = [at for at in nodes if composed(at) + composed(at) == 1]
     assert len(keepable) > 3
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""The store of a test: its file, its log, and short intervals."""
+"""Store fixtures: the database file, the log, and short intervals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store, opened as a controller does, with a log in memory; and faults in its file."""
+"""Opens a store as a controller does, on an in-memory log, and injects faults into its file."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def place(proposal: Proposal, node: str, domain: str, epoch: int) -> None:
 
 
 def write_reports(proposal: Proposal, domain: str, rng: Random) -> None:
-    """Writes a run of reports. Some follow an inventory, change the health, or cite an event that does not exist."""
+    """Writes a batch of reports. Some follow an inventory, change the health, or cite an event that does not exist."""
     for node in rng.choices(NODES, k=rng.randint(1, 4)):
         write = partial(proposal.write, domain, node, principal="user:a")
         if rng.random() < 0.1:

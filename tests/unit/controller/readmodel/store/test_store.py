@@ -29,7 +29,7 @@ from tests.unit.controller.readmodel.store.stored_state import (
 )
 from tools.lab.waiting import DEADLINE_S, until
 
-# Starting.
+# Startup.
 
 
 async def test_start_from_the_store_matches_a_replay(path: Path, log: MemoryLog) -> None:
@@ -148,7 +148,7 @@ async def test_directory_is_locked_by_one_process(opened: StoredState, path: Pat
     await second.store.close()
 
 
-# Failing.
+# Failures.
 
 
 async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, log: MemoryLog) -> None:

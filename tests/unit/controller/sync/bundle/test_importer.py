@@ -62,9 +62,7 @@ class Gap:
         await self.zone.start()
 
     async def carried(self, chain: Chain | None = None, ahead_ms: int = 0) -> Path:
-        """A bundle for the zone, by a clock that runs so far ahead; with another chain, its exporter is in hostile
-        hands.
-        """
+        """Returns a bundle for the zone, with the given clock skew. Another chain simulates a compromised exporter."""
         replica, now_ms = self.root.replica, int(time.time() * 1000) + ahead_ms
         peer = get_bundle_peer(replica.config, replica.state, ZONE_CONTROL)
         order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})

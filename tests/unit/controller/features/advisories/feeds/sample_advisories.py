@@ -1,4 +1,4 @@
-"""Short ways to make advisories and archives."""
+"""Builders for advisories and archives."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def fir_advisory(id_: str, day: int, *ecosystems: str, **fields: Any) -> bytes:
 
 
 def pypi_archive(day: int, count: int, *more: bytes, size_bytes: int = 0) -> bytes:
-    """Returns an archive of PyPI whose last record is of a day. Its first one has bytes that do not compress."""
+    """Returns a PyPI archive whose last record has the given day, and whose first has incompressible data."""
     noise = random.Random(0).randbytes(size_bytes).hex()
     days = enumerate([*[1] * (count - 1), day])
     return build_zip([*(fir_advisory(f"P-{n}", d, details="" if n else noise) for n, d in days), *more])

@@ -82,7 +82,7 @@ async def take(place: Controller, volume: bytes, **fields: Any) -> Any:
 
 
 async def carry(source: Controller, to: Controller, **fields: Any) -> int:
-    """Returns the bytes of payloads."""
+    """Transfers a bundle, and returns the total size of its payloads."""
     (volume,) = await export(source, to, **fields)
     return sum(payload.size_bytes for payload in (await take(to, volume)).payloads)
 

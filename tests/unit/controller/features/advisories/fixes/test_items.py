@@ -59,7 +59,7 @@ def incomplete(purl: str) -> bytes:
 
 
 def count_resolved_alerts(root: Controller, announced: list[Any]) -> int:
-    """Returns of how many items a webhook would announce the end."""
+    """Returns the number of items that a webhook would announce as resolved."""
     feed, record = root.host.get(AttentionFeed), receivers_pb2.WebhookRecord(open=announced)
     return len(Announcements(record, 0).due_notifications((), feed.queue, 0, complete=True, may_exist=feed.may_exist))
 

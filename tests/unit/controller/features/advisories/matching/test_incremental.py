@@ -59,7 +59,7 @@ CATALOGUE = [
 
 
 class World:
-    """Both stores, and plain copies of what is in them."""
+    """Both stores, and a simple model of their contents."""
 
     def __init__(self, stores: MatchStores) -> None:
         self.stores = stores

@@ -30,7 +30,7 @@ def complete_sbom(*purls: str, padding: int = 0) -> bytes:
 
 
 HOST = complete_sbom("pkg:deb/debian/bash@5")
-#: It has two chunks.
+#: An SBOM that spans two chunks.
 VULNERABLE = complete_sbom(f"{LOG4J}@2.14.1", padding=140_000)
 FIXED = complete_sbom(f"{LOG4J}@2.17.1")
 
@@ -88,8 +88,8 @@ async def wait_for_exposures(controller: Controller, **exposures: str) -> artifa
         reply = await controller.stub.FindAffectedNodes(request)
         return reply if {n.node: n.exposure for n in reply.nodes} == expected else None
 
-    found: artifact_pb2.FindAffectedNodesResponse = await until(matching, f"{exposures} at {controller.domain}")
-    return found
+    response: artifact_pb2.FindAffectedNodesResponse = await until(matching, f"{exposures} at {controller.domain}")
+    return response
 
 
 async def transfer_bundle(source: Controller, to: Controller) -> bytes:

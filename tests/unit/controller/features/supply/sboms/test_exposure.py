@@ -53,7 +53,7 @@ def scanner_sbom(*purls: str, **more: Any) -> bytes:
 
 
 async def read(root: Controller, document: bytes) -> None:
-    """Brings the SBOM of a node, and waits until it is read."""
+    """Delivers a node's SBOM, and waits until it is indexed."""
     await report_sbom(root, NODE, document)
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -116,7 +116,7 @@ async def test_source_package_query_finds_its_binary_packages(root: Controller) 
     ]
     assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
     assert await exposure(root, "pkg:deb/debian/glibc?arch=source", "<2.36") == "NOT_AFFECTED"
-    # libc6 is no source package.
+    # libc6 is not a source package.
     assert await exposure(root, "pkg:deb/debian/libc6?arch=source") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:deb/debian/libc6") == "AFFECTED"
 

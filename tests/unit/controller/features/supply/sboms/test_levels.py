@@ -111,7 +111,7 @@ async def test_data_policy_restricts_release_sboms(tmp_path: Path, kind: Any) ->
         await wait_for_exposures(root, a="UNKNOWN_NOT_READ")
         chunks = [chunk.digest for chunk in sbom.chunks]
 
-        # As a parent that ignores the policy.
+        # Acts as a parent that ignores the policy.
         (driver,) = root.links.children.values()
         answers: list[Any] = []
         with pytest.MonkeyPatch.context() as patch:

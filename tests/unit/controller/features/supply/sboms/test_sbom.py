@@ -114,7 +114,7 @@ def test_component_and_item_counts_are_limited(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_root_that_depends_on_every_package_is_read() -> None:
-    """As distro2sbom writes an operating system."""
+    """distro2sbom describes an operating system this way."""
     packages = [component(f"c{n}", **{"bom-ref": f"c{n}"}) for n in range(712)]
     depends = [{"ref": "root", "dependsOn": [f"c{n}" for n in range(712)]}]
     assert read_sbom(document(*packages, dependencies=depends)).component_count == 712
@@ -128,7 +128,7 @@ def test_duplicate_item_is_reported_with_its_list() -> None:
 
 
 def test_string_formats_are_not_validated() -> None:
-    """As debsbom writes a maintainer's address."""
+    """debsbom writes a maintainer's address this way."""
     supplier = {"name": "Example", "contact": [{"email": "https://example.org/team"}]}
     assert read_sbom(document(component("a", supplier=supplier), metadata={"timestamp": "today"}))
 
