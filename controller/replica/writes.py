@@ -20,7 +20,7 @@ from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRou
 from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.provenance import Author, derive_provenance
-from controller.fleet.skew.admission import VersionSkewChecker
+from controller.fleet.skew_admission import VersionSkewChecker
 from controller.fleet.twin.freshness import PeerReachability
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from controller.fleet.skew.admission import build_incomplete_move_error, format_builds, require_override
 from controller.fleet.skew.builds import read_build
 from controller.fleet.skew.unknown_data import DIRECTIVE_ASPECTS
+from controller.fleet.skew_admission import build_incomplete_move_error, format_builds, require_override
 from controller.fleet.state_view import exists
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import VersionSkew

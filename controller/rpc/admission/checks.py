@@ -12,7 +12,7 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.graph.vertices import DOMAINS, NODES, edge_endpoints
 from controller.fleet.lifecycle.stages import TRANSITIONS, LifecycleStage, allowed_transitions, get_lifecycle_stage
-from controller.fleet.skew.admission import build_incomplete_move_error, require_override
+from controller.fleet.skew_admission import build_incomplete_move_error, require_override
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.domain import check_domain, is_known_domain, nodes_in
 from controller.replica.node_rules import require_node

@@ -131,7 +131,7 @@ class ClaimChecker:
             air_gap,
         )
         true_count = sum(
-            any(state.is_healthy and state.wait_for_state for state in self._get_states(node, sync_s)) for node in nodes
+            any(state.is_healthy and state.reached_domain for state in self._get_states(node, sync_s)) for node in nodes
         )
         self._require(
             air_gap.healthy_node_count <= true_count,
@@ -189,7 +189,7 @@ class ClaimChecker:
 
 
 def _is_live(node: node_pb2.Node, state: NodeState) -> bool:
-    return state.wait_for_state == node.domain
+    return state.reached_domain == node.domain
 
 
 def _is_healthy(_: node_pb2.Node, state: NodeState) -> bool:

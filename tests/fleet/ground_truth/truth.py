@@ -21,7 +21,7 @@ class NodeState(NamedTuple):
     """The real state of a node at one time."""
 
     #: The domain whose running controller the running agent can reach, or "" if there is none.
-    wait_for_state: str
+    reached_domain: str
     is_healthy: bool
     version: str
     load: int | None = None

@@ -82,8 +82,8 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedFeder
             root.wait_for_policy("edge-zone-a1", "standing", "v1")
             attacked = AttackedFederation(federation, root, zone)
             wait_until(
-                lambda: sum(lane == "state" for _, _, lane in attacked.positions()) == 2,
-                "both ends to record their link's first sync",
+                lambda: sum(count for (_, _, lane), count in attacked.positions().items() if lane == "state") == 4,
+                "both ends to record their build and their link's first sync",
             )
             yield attacked
 
