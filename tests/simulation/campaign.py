@@ -26,7 +26,7 @@ MAX_WORKERS = 2
 SEEDS_AT_ONCE = 250
 
 #: Number of seeds after which a long run prints its progress.
-SEEDS_A_LINE = 1000
+SEEDS_PER_LINE = 1000
 
 #: Number of failures that are shown in full. The others are counted.
 FAILURES_SHOWN = 10
@@ -134,7 +134,7 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
             total.add(part)
             if part.failures:
                 print("failed seeds:", *(failure.seed for failure in part.failures), file=sys.stderr)
-            if total.seeds % SEEDS_A_LINE == 0:
+            if total.seeds % SEEDS_PER_LINE == 0:
                 print(f"{total.seeds} of {seeds}, {len(total.failures)} failed", file=sys.stderr)
     total.seconds = time.monotonic() - began
     return total

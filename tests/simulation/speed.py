@@ -16,7 +16,7 @@ from tools.benchmarks.report import RUNS, build_report, print_progress, to_json_
 
 #: Number of fleets in one run. It takes a few seconds, so that one large fleet or a pause of the machine has little
 #: effect.
-SEEDS_A_RUN = 150
+SEEDS_PER_RUN = 150
 
 
 def run() -> dict[str, Any]:
@@ -26,21 +26,21 @@ def run() -> dict[str, Any]:
     for number in range(RUNS):
         logs: list[tuple[str, list[bytes]]] = []
         spent_s = 0.0
-        for seed in range(number * SEEDS_A_RUN, (number + 1) * SEEDS_A_RUN):
+        for seed in range(number * SEEDS_PER_RUN, (number + 1) * SEEDS_PER_RUN):
             began_s = time.perf_counter()
             fleet = simulate_fleet(seed)
             spent_s += time.perf_counter() - began_s
             logs.append((fleet.root.name, fleet.root.log.data))
             events += fleet.history.figures.events
-        simulated.append(SEEDS_A_RUN / spent_s)
-        replayed.append(SEEDS_A_RUN / _replay(logs))
+        simulated.append(SEEDS_PER_RUN / spent_s)
+        replayed.append(SEEDS_PER_RUN / _replay(logs))
         print_progress(f"simulation: {simulated[-1]:.1f} seeds/s")
     return build_report(
         "simulation",
         "seeds/s",
         simulated,
         {"one replica, without network": replayed},
-        simulated_steps_a_seed=round(events / (RUNS * SEEDS_A_RUN)),
+        simulated_steps_a_seed=round(events / (RUNS * SEEDS_PER_RUN)),
     )
 
 

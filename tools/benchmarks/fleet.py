@@ -16,8 +16,8 @@ from controller.fleet.configuration_drift import compute_configuration_hash
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, policy_pb2
 
-NODES_A_ZONE = 1_000
-ZONES_A_REGION = 50
+NODES_PER_ZONE = 1_000
+ZONES_PER_REGION = 50
 
 BUNDLES = 20
 DECLARATIONS = 200
@@ -43,12 +43,12 @@ class NodeRecords(NamedTuple):
 
 def region_of(zone: str) -> str:
     """Returns the region of a zone."""
-    return f"region-{int(zone.removeprefix('zone-')) // ZONES_A_REGION:02}"
+    return f"region-{int(zone.removeprefix('zone-')) // ZONES_PER_REGION:02}"
 
 
 def node_name(number: int) -> str:
     """Returns the id of a node."""
-    return f"zone-{number // NODES_A_ZONE:04}-n{number % NODES_A_ZONE:04}"
+    return f"zone-{number // NODES_PER_ZONE:04}-n{number % NODES_PER_ZONE:04}"
 
 
 def policies() -> Iterator[tuple[str, policy_pb2.PolicySpec]]:
@@ -65,7 +65,7 @@ def policies() -> Iterator[tuple[str, policy_pb2.PolicySpec]]:
 
 
 def fleet(count: int, now_s: int, seed: int = 1) -> Iterator[NodeRecords]:
-    """Yields node records, with `NODES_A_ZONE` nodes per zone. The seed and the time determine the result."""
+    """Yields node records, with `NODES_PER_ZONE` nodes per zone. The seed and the time determine the result."""
     rng = random.Random(seed)
     declarations = [_declared(rng) for _ in range(DECLARATIONS)]
     reports = [{kind: _reported(declared, kind) for kind in REPORTS} for declared in declarations]

@@ -32,7 +32,7 @@ from tools.lab.federation import LocalFederation
 from tools.lab.policies import write_policy
 
 #: Nodes in one commit: about 1,100 events, less than the maximum of a proposal.
-NODES_A_COMMIT = 150
+NODES_PER_COMMIT = 150
 
 READ_BYTES = 4 * 1024 * 1024
 
@@ -149,7 +149,7 @@ async def write_fleet_log(
     try:
         await writer.declare_policies()
         declared = set[str]()
-        while batch := list(islice(nodes, NODES_A_COMMIT)):
+        while batch := list(islice(nodes, NODES_PER_COMMIT)):
             for zone in dict.fromkeys(node_facts.zone for node_facts in batch):
                 region = region_of(zone)
                 for domain, parent in ((region, identity.domain), (zone, region)):

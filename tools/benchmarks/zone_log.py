@@ -32,7 +32,7 @@ SECTION_EVENTS = 5_000
 LARGE_COMMIT_EVENTS = 1_000
 
 #: Maximum number of puts in one etcd transaction (etcd's limit is 128), and of bytes (etcd's limit is 1.5 MiB).
-PUTS_A_TRANSACTION = 100
+PUTS_PER_TRANSACTION = 100
 TRANSACTION_BYTES = 1024 * 1024
 
 
@@ -95,7 +95,7 @@ async def write_zone_log(
         puts: list[pb.RequestOp] = []
         size = 0
         for offset, stored in writer.commits(records(count)):
-            if puts and (len(puts) >= PUTS_A_TRANSACTION or size + len(stored) > TRANSACTION_BYTES):
+            if puts and (len(puts) >= PUTS_PER_TRANSACTION or size + len(stored) > TRANSACTION_BYTES):
                 await etcd.txn([], puts)
                 puts, size = [], 0
             puts.append(put(layout.commit_key(offset), stored))

@@ -15,7 +15,7 @@ from tests.simulation.world import InvariantViolated
 
 #: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 300, most in the first
 #: few.
-SEEDS_A_BUG = 1000
+SEEDS_PER_BUG = 1000
 
 #: Where the search for a bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
@@ -55,13 +55,13 @@ FIRST_SEEDS = {
 }
 
 #: The invariants that the rollout scenario checks.
-OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40))}
+ROLLOUT_INVARIANTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40))}
 
 #: The invariants that the disaster scenario checks.
-OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
+DISASTER_INVARIANTS = {f"I{number}" for number in range(30, 34)}
 
 #: The invariants that the theft scenario checks.
-OF_THEFTS = {"I40", "I41", "I42"}
+THEFT_INVARIANTS = {"I40", "I41", "I42"}
 
 #: The fault kinds that a bug or an invariant needs besides partitions and transfers. Its fleets have only these.
 NEEDED_FAULTS = {
@@ -107,19 +107,19 @@ def test_planted_bug_is_detected_by_its_invariant(name: str, monkeypatch: pytest
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_GROUPS", 1.0)
     if invariant == "I39":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_AIR_GAPS", 1.0)
-    play = simulate_disaster if invariant in OF_DISASTERS else simulate
-    if invariant in OF_ROLLOUTS:
+    play = simulate_disaster if invariant in DISASTER_INVARIANTS else simulate
+    if invariant in ROLLOUT_INVARIANTS:
         play = simulate_rollouts
-    if invariant in OF_THEFTS:
+    if invariant in THEFT_INVARIANTS:
         play = simulate_theft
     first = FIRST_SEEDS.get(name, 0)
-    for seed in range(first, first + SEEDS_A_BUG):
+    for seed in range(first, first + SEEDS_PER_BUG):
         with plant_bug(name):
             is_violated = find_violation(play, seed) == invariant
         if is_violated and find_violation(play, seed) != invariant:
             print(f"seed {seed} finds {name}")
             return
-    pytest.fail(f"{SEEDS_A_BUG} fleets with {name} planted hold {invariant}")
+    pytest.fail(f"{SEEDS_PER_BUG} fleets with {name} planted hold {invariant}")
 
 
 def find_violation(play: Callable[[int], object], seed: int) -> str:

@@ -10,7 +10,7 @@ from controller.eventlog.etcd_log import EtcdLog
 from souverix.v1 import replica_pb2
 from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
-from tests.unit.controller.features.audit.auditor import OF_REPLICAS, Auditor
+from tests.unit.controller.features.audit.auditor import REPLICA_METHODS, Auditor
 from tests.unit.controller.unlinked_federation import run_unlinked_federation
 
 
@@ -25,4 +25,4 @@ async def test_every_replica_write_has_a_complete_audit_entry(
         await root.log.replicas.put("r2", replica_pb2.Replica(id="r2").SerializeToString())
         check = Auditor(root.stub)
         await check("DeleteReplica", "delete", "r2 ->", replica="r2")
-    assert check.checked == OF_REPLICAS
+    assert check.checked == REPLICA_METHODS

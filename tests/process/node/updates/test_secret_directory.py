@@ -35,7 +35,7 @@ from tests.unit.node.updates.templated_node import Host, config_json
 from tools.lab.swtpm import Swtpm
 
 SECRET = "open-sesame-now"
-OF_DOMAIN = f"{PREFIX}zone/{'0' * 16}/{'1' * 16}:text"
+DOMAIN_SECRET_REFERENCE = f"{PREFIX}zone/{'0' * 16}/{'1' * 16}:text"
 
 
 class Box(Host):
@@ -53,7 +53,7 @@ class Box(Host):
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent rejects a configuration. `value` is the domain secret's value."""
         agent, request = self.agent(), config_only_spec(json.loads(declared))
-        request.secrets[compute_secret_id(OF_DOMAIN)] = self.encrypted(value)
+        request.secrets[compute_secret_id(DOMAIN_SECRET_REFERENCE)] = self.encrypted(value)
         asyncio.run(agent.receive(request))
         return agent.find_missing_reason(declared)
 
@@ -142,7 +142,7 @@ def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(bo
 
 
 def test_tpm_clear_redelivers_domain_secrets_but_loses_node_secrets(box: Box) -> None:
-    own, shared = box.sent(SECRET), config_json(port=OF_DOMAIN)
+    own, shared = box.sent(SECRET), config_json(port=DOMAIN_SECRET_REFERENCE)
     box.store.apply("default", json.loads(own), 1)
     assert not box.send(shared, SECRET)
     box.update(box.packed("2"), config=shared)

@@ -49,7 +49,7 @@ def report(battery_pct: int = 50, sessions: str = "1", **fields: Any) -> node_pb
 
 
 #: Field 999, a number.
-OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString() + b"\xb8\x3e\x01")
+LATER_RELEASE_STATE = node_pb2.ActualState.FromString(report().SerializeToString() + b"\xb8\x3e\x01")
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ OF_A_LATER_RELEASE = node_pb2.ActualState.FromString(report().SerializeToString(
         (ACTUAL_STATE, report(report_time={"seconds": 2**62}), NodeChange.MEASUREMENTS, 0),
         (LINK_STATE, connectivity_pb2.LinkState(reason="lost"), NodeChange.RECORDS, 0),
         (ACTUAL_STATE, report(policy="other"), NodeChange.RECORDS, 1),
-        (ACTUAL_STATE, OF_A_LATER_RELEASE, NodeChange.RECORDS, 1),
+        (ACTUAL_STATE, LATER_RELEASE_STATE, NodeChange.RECORDS, 1),
     ],
     ids=["measurements", "an invalid time", "link", "another field", "an unknown field"],
 )

@@ -25,9 +25,9 @@ def test_same_seed_produces_the_same_fleet() -> None:
 
 
 async def test_generated_log_contains_the_nodes_in_their_zones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(under_test, "NODES_A_ZONE", 4)
-    monkeypatch.setattr(under_test, "ZONES_A_REGION", 2)
-    monkeypatch.setattr(fleet_log, "NODES_A_COMMIT", 3)
+    monkeypatch.setattr(under_test, "NODES_PER_ZONE", 4)
+    monkeypatch.setattr(under_test, "ZONES_PER_REGION", 2)
+    monkeypatch.setattr(fleet_log, "NODES_PER_COMMIT", 3)
     path = tmp_path / "log.sqlite"
     identity = Identity("global-control", "global", "1")
     events = await write_fleet_log(path, identity, Ed25519Signer.generate(), b"", fleet(10, NOW_S))

@@ -21,7 +21,7 @@ METHODS = {
 READS = METHODS.keys() & {name.rpartition("/")[2] for name in READ_METHODS}
 #: These methods carry or replay events or files, and change no value themselves.
 WITHOUT_VALUES = {"ExportBackup", "ExportBundle", "ImportBundle", "ReplayLog"}
-OF_REPLICAS = {"DeleteReplica"}
+REPLICA_METHODS = {"DeleteReplica"}
 
 
 class Auditor:

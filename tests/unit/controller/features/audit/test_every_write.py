@@ -33,7 +33,7 @@ from tests.support.builders.advisories import read_case
 from tests.support.builders.components import app
 from tests.unit.controller.enrollment_harness import create_enrollment_files, serve_enrollment
 from tests.unit.controller.features.advisories.vex.signing import exemption_spec, signed_vex
-from tests.unit.controller.features.audit.auditor import METHODS, OF_REPLICAS, READS, Auditor
+from tests.unit.controller.features.audit.auditor import METHODS, READS, REPLICA_METHODS, Auditor
 from tests.unit.controller.features.moves.moving_zone import MOVE, move_zone, wait_until_in_sync
 from tests.unit.controller.features.supply.signers import signed_envelope, slsa_provenance
 from tests.unit.controller.harness import Controller
@@ -48,8 +48,8 @@ UNAUDITED = ("SyncNow", "RequestSecretKey", "GetTrustBundle")
 TUNNELS = ("ReadLogs", "ForwardPort")
 WRITES = METHODS.keys() - {*READS, *UNAUDITED, *TUNNELS}
 
-OF_MOVES = {"StartMove", "CancelMove", "CloseMove"}
-OF_CERTIFICATES = {
+MOVE_METHODS = {"StartMove", "CancelMove", "CloseMove"}
+CERTIFICATE_METHODS = {
     name for name in WRITES if name.endswith(("JoinToken", "Enrollment", "Rotation", "Certificate", "Backup"))
 }
 
@@ -231,7 +231,7 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
         await write_resources(check, builder)
         await write_federation(check, root, federation)
         await check("ReplayLog", "replay", "", controller=root.state.controller)
-    assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
+    assert check.checked == WRITES - MOVE_METHODS - REPLICA_METHODS - CERTIFICATE_METHODS
 
 
 async def test_each_domain_move_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,7 +246,7 @@ async def test_each_domain_move_write_has_a_complete_entry(tmp_path: Path, monke
         await check("CancelMove", "cancel-move", "-> CANCEL", domain="zone")
         await move_zone(tree)
         await check("CloseMove", "close-move", "a-control ->", domain="zone")
-    assert check.checked == OF_MOVES
+    assert check.checked == MOVE_METHODS
 
 
 async def test_each_certificate_write_has_a_complete_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -277,4 +277,4 @@ async def test_each_certificate_write_has_a_complete_entry(tmp_path: Path, monke
         )
         await check("SignRotation", "sign", "signed:  -> true", domain="global", certificate=to_der(signed))
         await check("AdvanceRotation", "roll-back", "rotation.phase", domain="global", step="ROTATION_STEP_ROLL_BACK")
-    assert check.checked == OF_CERTIFICATES
+    assert check.checked == CERTIFICATE_METHODS
