@@ -101,10 +101,10 @@ class Summary:
         return (
             f"seeds={self.seeds} seconds={self.seconds:.1f} seeds/s={rate:.1f} events={figures.events} "
             f"writes={figures.writes} conflicts={figures.conflicts} transfers={figures.transfers} "
-            f"crashes={figures.crashes} cuts={figures.cuts} operator_actions={figures.operator_actions} "
-            f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
+            f"crashes={figures.crashes} partitions={figures.partitions} operator_actions={figures.operator_actions} "
+            f"revocations={figures.revocations} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
-            f"clashes={figures.clashes} retirements={figures.retirements} "
+            f"name_collisions={figures.name_collisions} retirements={figures.retirements} "
             f"moves={figures.moves} rollouts={figures.rollouts} reinstated={figures.reinstated} "
             f"admissions={figures.admissions} bundles={figures.bundles} attacks={figures.attacks} "
             f"failures={len(self.failures)}"

@@ -77,7 +77,7 @@ class Faults:
         """Drops a link's connections."""
         child = self._link()
         cut = self._fleet.network.cut(child, silently=self._world.happens(0.3))
-        self._fleet.history.figures.cuts += cut
+        self._fleet.history.figures.partitions += cut
         self._world.trace(f"the link of c{child} is cut")
 
     def partition(self) -> None:
@@ -87,7 +87,7 @@ class Faults:
         child = self._link()
         directions = world.rng.choice(([UP, DOWN], [UP, DOWN], [UP], [DOWN]))
         self._fleet.network.block(child, directions)
-        self._fleet.history.figures.cuts += 1
+        self._fleet.history.figures.partitions += 1
         world.trace(f"the link of c{child} is partitioned, directions {directions}")
         if world.happens(0.7):
             self._fleet.network.cut(child, silently=world.happens(0.3))

@@ -72,13 +72,13 @@ class Statistics:
     events: int = 0
     conflicts: int = 0
     crashes: int = 0
-    cuts: int = 0
+    partitions: int = 0
     writes: int = 0
     acknowledged: int = 0
     transfers: int = 0
     strategy_changes: int = 0
     unconfirmed: int = 0
-    expulsions: int = 0
+    revocations: int = 0
     forgeries: int = 0
     restores: int = 0
     #: Writes that a fork or a revocation has voided, and that a report names.
@@ -87,7 +87,7 @@ class Statistics:
     #: The number of throttling messages sent to children that had reached their limit.
     waits: int = 0
     removed: int = 0
-    clashes: int = 0
+    name_collisions: int = 0
     retirements: int = 0
     moves: int = 0
     rollouts: int = 0

@@ -65,7 +65,7 @@ class KeyFaults:
             world.trace(f"{replica.name} revokes {name} as of {age_ms} ms ago")
 
         def done(value: None, error: Exception | None) -> None:
-            fleet.history.figures.expulsions += error is None
+            fleet.history.figures.revocations += error is None
 
         replica.submit(revoke, done)
 

@@ -141,7 +141,7 @@ class NameCollisions:
         states = {c.name: c.leader.state for c in self._fleet.members if c.leader is not None}
         figures = self._fleet.history.figures
         root = states[self._fleet.root.name]
-        figures.clashes += sum(1 for _ in root.iter_subjects_in_all_domains("names"))
+        figures.name_collisions += sum(1 for _ in root.iter_subjects_in_all_domains("names"))
         for state in states.values():
             _check_meanings(state)
             self._check_own_node(state)

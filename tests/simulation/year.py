@@ -129,7 +129,7 @@ class Year:
         days = world.between(1, 10)
         world.trace(f"the zone is cut off for {days} days")
         network.block(self._zone.number, (UP, DOWN))
-        self._fleet.history.figures.cuts += network.cut(self._zone.number, silently=False)
+        self._fleet.history.figures.partitions += network.cut(self._zone.number, silently=False)
         world.after(days * AWAKE_MS, network.clear, self._zone.number)
 
     def _restart(self) -> None:

@@ -15,7 +15,7 @@ SEED, MANY = 9, range(1, 9)
 def test_zone_runs_for_a_year() -> None:
     figures = simulate_year(SEED)
     assert figures.restores == 1
-    assert figures.crashes == figures.cuts == MONTHS
+    assert figures.crashes == figures.partitions == MONTHS
     assert figures.acknowledged > MONTHS
     assert figures.removed > NODES * 360
 

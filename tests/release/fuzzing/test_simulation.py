@@ -16,15 +16,15 @@ def check(summary: Summary, seeds: int) -> None:
     assert not summary.missing_pairs
     assert summary.figures.conflicts > seeds / 4
     assert summary.figures.crashes > seeds / 4
-    assert summary.figures.cuts > seeds
+    assert summary.figures.partitions > seeds
     assert summary.figures.transfers > seeds / 4
     assert summary.figures.strategy_changes > seeds / 4
-    assert summary.figures.expulsions > seeds / 4
+    assert summary.figures.revocations > seeds / 4
     assert summary.figures.forgeries > seeds / 8
     assert summary.figures.full_logs > seeds / 4
     assert summary.figures.restores > seeds / 8
     assert summary.figures.waits > seeds / 8
-    assert summary.figures.clashes > seeds / 8
+    assert summary.figures.name_collisions > seeds / 8
     assert summary.figures.retirements > seeds / 8
     assert summary.figures.moves > seeds / 16
     assert summary.figures.rollouts > seeds / 8
@@ -44,7 +44,7 @@ def test_no_restore_silently_restores_trust() -> None:
     assert not summary.missing_pairs
     assert summary.figures.restores > FLEETS
     assert summary.figures.retirements > FLEETS / 2
-    assert summary.figures.expulsions > FLEETS / 2
+    assert summary.figures.revocations > FLEETS / 2
     assert summary.figures.reinstated > FLEETS / 2
     assert summary.figures.admissions > FLEETS / 8
     assert summary.figures.bundles > FLEETS

@@ -203,7 +203,7 @@ class Administrator:
             for withdrawal in withdrawals or ():
                 self._world.trace(f"{at.name} writes a {withdrawal.key.aspect} for {withdrawal.zone.name}")
                 self._figures.retirements += withdrawal.key.aspect == RETIREMENT
-                self._figures.expulsions += withdrawal.key.aspect == STREAM_REVOKED
+                self._figures.revocations += withdrawal.key.aspect == STREAM_REVOKED
                 self.withdrawals.append(withdrawal)
 
         if at.leader is not None:
