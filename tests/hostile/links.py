@@ -278,8 +278,8 @@ def _mutated_chunk(
 def _evaluate_hello(hello: nodelink_pb2.AgentHello) -> str:
     try:
         check_hello(hello)
-    except ConnectionRejected as refusal:
-        return nodelink_pb2.LinkEnd.Name(refusal.reason)
+    except ConnectionRejected as rejection:
+        return nodelink_pb2.LinkEnd.Name(rejection.reason)
     # A well-formed frame must still be signed with the bound key, not with the one that it contains.
     return "PROOF_DEMANDED"
 

@@ -80,9 +80,9 @@ def _run_session(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRe
     hello = requests[0].hello
     try:
         check_hello(hello)
-    except ConnectionRejected as refusal:
+    except ConnectionRejected as rejection:
         session.transition(SessionTrigger.REJECTED)
-        return nodelink_pb2.LinkEnd.Name(refusal.reason)
+        return nodelink_pb2.LinkEnd.Name(rejection.reason)
     session.transition(SessionTrigger.CAPACITY_FREE)
     if len(requests) < 2 or not requests[1].HasField("proof"):
         return "NO_PROOF"

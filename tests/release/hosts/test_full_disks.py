@@ -52,7 +52,7 @@ def disk(federation: LocalFederation, tmp_path: Path) -> Iterator[SmallDisk]:
         federation.stop()
 
 
-class Refusal(NamedTuple):
+class DiskFault(NamedTuple):
     """A way to make the controller's disk unwritable."""
 
     begin: Callable[[], None]
@@ -60,15 +60,15 @@ class Refusal(NamedTuple):
 
 
 @pytest.fixture
-def disk_fault(request: pytest.FixtureRequest, federation: LocalFederation) -> Refusal:
+def disk_fault(request: pytest.FixtureRequest, federation: LocalFederation) -> DiskFault:
     if request.param == "full":
         disk: SmallDisk = request.getfixturevalue("disk")
-        return Refusal(disk.fill, disk.free_space)
+        return DiskFault(disk.fill, disk.free_space)
 
     def pid() -> int:
         return federation.processes[f"{DOMAIN}/r1"].process.pid
 
-    return Refusal(lambda: fail_writes(pid()), lambda: allow_writes(pid()))
+    return DiskFault(lambda: fail_writes(pid()), lambda: allow_writes(pid()))
 
 
 def try_write(client: Clients, policy: str) -> str:
@@ -103,7 +103,7 @@ def tells_of_the_disk(client: Clients) -> bool:
 @pytest.mark.parametrize(
     ("federation", "disk_fault"), [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")], indirect=True
 )
-def test_unwritable_disk_fails_only_writes(federation: LocalFederation, disk_fault: Refusal) -> None:
+def test_unwritable_disk_fails_only_writes(federation: LocalFederation, disk_fault: DiskFault) -> None:
     federation.start_all()
     controller = federation.processes[f"{DOMAIN}/r1"]
     agent = federation.start_agent(DOMAIN, "edge-7")

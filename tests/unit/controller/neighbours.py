@@ -91,11 +91,11 @@ class CallOutcome:
 
     replies: list[Any] = field(default_factory=list)
     #: The status and its details. Empty: the call succeeded.
-    refusal: str = ""
+    rejection: str = ""
 
     @property
     def text(self) -> str:
-        return f"{self.refusal} {[reply.SerializeToString() for reply in self.replies]}"
+        return f"{self.rejection} {[reply.SerializeToString() for reply in self.replies]}"
 
 
 class Neighbours:
@@ -120,13 +120,13 @@ class Neighbours:
             async for reply in call:
                 answer.replies.append(reply)
         except grpc.aio.AioRpcError as error:
-            answer.refusal = f"{error.code().name}: {error.details()} {error.trailing_metadata()}"
+            answer.rejection = f"{error.code().name}: {error.details()} {error.trailing_metadata()}"
         return answer
 
     async def as_root(self, at: str, method: str, **fields: Any) -> Any:
         """Calls a method as the fleet-admin, asserts success, and returns the first reply."""
         answer = await self.call("root", at, method, request_for(method, fields))
-        assert not answer.refusal, f"{method} of the fleet-admin at {at}: {answer.refusal}"
+        assert not answer.rejection, f"{method} of the fleet-admin at {at}: {answer.rejection}"
         return answer.replies[0]
 
     async def restart_for_replay(self) -> None:
@@ -204,7 +204,7 @@ class Neighbours:
             for kind, content in (("Payload", PAYLOAD), ("Blob", BLOB), ("Blob", SBOM)):
                 request = request_for(f"Download{kind}", {"digest": sha256_digest(content)})
                 answer = await self.call("root", at, f"Download{kind}", request)
-                assert b"".join(reply.data for reply in answer.replies) == content, answer.refusal
+                assert b"".join(reply.data for reply in answer.replies) == content, answer.rejection
         return view
 
     async def write(self, at: str, key: Key, body: Message) -> None:
@@ -238,7 +238,7 @@ class Neighbours:
         upload = request_for("UploadPayload", {"digest": digest, "size_bytes": len(PAYLOAD)})
         upload.data, upload.domain = PAYLOAD, "zone-b"
         for at in ("region", "zone-b"):
-            assert not (await self.call("root", at, "UploadPayload", upload)).refusal
+            assert not (await self.call("root", at, "UploadPayload", upload)).rejection
             document = request_for("UploadSbom", {"domain": "zone-b"})
             document.data = SBOM
             (uploaded,) = (await self.call("root", at, "UploadSbom", document)).replies

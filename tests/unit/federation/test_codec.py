@@ -164,7 +164,7 @@ def batch_of(events: list[bytes]) -> event_pb2.EventBatch:
     return event_pb2.EventBatch(stream=stream_to_message(STREAM), first_sequence=9, events=events)
 
 
-def each(batch: event_pb2.EventBatch) -> list[Write | None]:
+def decode_individually(batch: event_pb2.EventBatch) -> list[Write | None]:
     decode = EventDecoder().decode
     return [decode(STREAM, number, raw) for number, raw in enumerate(batch.events, 9)]
 
@@ -176,7 +176,7 @@ def test_batch_decoding_matches_per_event_decoding(count: int) -> None:
     events[count // 2] = unknown
     batch = batch_of(events)
     found = EventDecoder().decode_batch(STREAM, batch, events)
-    assert found == each(batch)
+    assert found == decode_individually(batch)
     assert [write.aspect for write in found if write] == [
         "unknown_control" if raw is unknown else "policy" for raw in events
     ]
@@ -205,7 +205,7 @@ def test_batch_decoding_matches_per_event_decoding_for_any_field_encoding(fields
     bare = event_pb2.Event(policy=policy_pb2.PolicySpec(version="v1")).SerializeToString()
     events = [bare + b"".join(some) for some in fields]
     batch = batch_of(events)
-    assert EventDecoder().decode_batch(STREAM, batch, events) == each(batch)
+    assert EventDecoder().decode_batch(STREAM, batch, events) == decode_individually(batch)
 
 
 @pytest.mark.parametrize("broken", [b"\xff\xff\xff", b"\x12\x05ab", b"\x08"])

@@ -33,9 +33,9 @@ type timing interface {
 }
 
 // timersOf returns the heartbeat interval, and the timeout after which a node closes a silent link.
-func timersOf(told timing) (heartbeat, silence time.Duration) {
-	limitS := min(max(told.GetSilenceLimit().AsDuration().Seconds(), constant("MIN_SILENCE_LIMIT_S")), constant("MAX_SILENCE_LIMIT_S"))
-	heartbeatS := min(told.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_FRACTION"))
+func timersOf(timers timing) (heartbeat, silence time.Duration) {
+	limitS := min(max(timers.GetSilenceLimit().AsDuration().Seconds(), constant("MIN_SILENCE_LIMIT_S")), constant("MAX_SILENCE_LIMIT_S"))
+	heartbeatS := min(timers.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_FRACTION"))
 	return seconds(max(heartbeatS, constant("MIN_HEARTBEAT_S"))), seconds(limitS)
 }
 

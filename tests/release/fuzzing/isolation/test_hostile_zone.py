@@ -316,17 +316,17 @@ class HostileZone(RuleBasedStateMachine):
     def _send(self, who: str, at: str, method: str, request: Any) -> CallOutcome:
         answer = self._run(self._fleet.call(who, at, method, request))
         description = f"{who} at {at}: {method}({' '.join(str(request).split())})"
-        if currently_in_test_context() and not answer.refusal and method_for_request(request) not in READ_METHODS:
+        if currently_in_test_context() and not answer.rejection and method_for_request(request) not in READ_METHODS:
             note(description)
         assert MARK not in answer.text, description
         # The zone's log has its ancestors' policies, and its admin may back up the log.
         assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", description
-        assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{description}: {answer.refusal}"
-        if method == "ReplayLog" and not answer.refusal:
+        assert not answer.rejection.startswith(("UNKNOWN", "INTERNAL")), f"{description}: {answer.rejection}"
+        if method == "ReplayLog" and not answer.rejection:
             assert at == "zone-a", description
             self._run(self._fleet.restart_for_replay())
         resolves_conflict = method in ("RestoreConflictValue", "MergeConflict")
-        if resolves_conflict and who == "admin" and not answer.refusal:
+        if resolves_conflict and who == "admin" and not answer.rejection:
             self._highest["operator"] = Role.DOMAIN_ADMIN  # An admin may give this role.
         for reply in answer.replies:
             self._learn(reply)

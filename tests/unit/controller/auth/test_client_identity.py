@@ -50,8 +50,8 @@ def test_successors_of_local_and_ancestor_cas_are_also_trusted(region: Region) -
                 shown = tree.leaf(domain, Kind.USER, "alice", authority=authority).read()
                 try:
                     found.append(bool(region.authenticator.authenticate(TlsCallContext(shown))))
-                except ClientRejected as refusal:
-                    found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
+                except ClientRejected as rejection:
+                    found.append(rejection.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
 
     def state(*authorities: Mapping[str, IssuingCa]) -> None:

@@ -247,4 +247,4 @@ async def test_only_a_domain_admin_of_the_parent_may_register(tmp_path: Path) ->
                 domain_id="cell", spec={"parent": parent}, public_key=KEY.public_key
             )
             answer = await fleet.call(role_in_zone_a, "region", "RegisterChild", request)
-            assert answer.refusal.partition(":")[0] == status
+            assert answer.rejection.partition(":")[0] == status

@@ -183,7 +183,7 @@ async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet)
     replies = (await fleet.call("root", ZONE, "ExportBundle", export)).replies
     bundle = controller_pb2.ImportBundleRequest(data=b"".join(reply.data for reply in replies))
     await fleet.decide(ZONE, "left")
-    assert not (await fleet.call("root", "region", "ImportBundle", bundle)).refusal
+    assert not (await fleet.call("root", "region", "ImportBundle", bundle)).rejection
     await fleet.wait(2)
     await fleet.tree["region"].stop()
     await fleet.tree["region"].start()
@@ -207,9 +207,9 @@ async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitte
         assert decided_resources(report) == {"^n1"}
         assert "inherited changes from global, region are not shown" in report.gaps[0]
         request.page_token = encode_token(query_digest(request), "1/99/x")
-        assert "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
+        assert "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).rejection
         request.name = "domains/region"
-        assert "PERMISSION_DENIED" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
+        assert "PERMISSION_DENIED" in (await fleet.call("olga", at, "ExplainOutage", request)).rejection
 
 
 async def test_pages_are_bound_to_their_outage_and_limits_are_reported(
