@@ -26,7 +26,7 @@ MAX_WORKERS = 2
 SEEDS_AT_ONCE = 250
 
 #: Number of seeds after which a long run prints its progress.
-SEEDS_A_LINE = 1000
+SEEDS_PER_LINE = 1000
 
 #: Number of failures that are shown in full. The others are counted.
 FAILURES_SHOWN = 10
@@ -101,10 +101,10 @@ class Summary:
         return (
             f"seeds={self.seeds} seconds={self.seconds:.1f} seeds/s={rate:.1f} events={figures.events} "
             f"writes={figures.writes} conflicts={figures.conflicts} transfers={figures.transfers} "
-            f"crashes={figures.crashes} cuts={figures.cuts} operator_actions={figures.operator_actions} "
-            f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
+            f"crashes={figures.crashes} partitions={figures.partitions} operator_actions={figures.operator_actions} "
+            f"revocations={figures.revocations} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
-            f"clashes={figures.clashes} retirements={figures.retirements} "
+            f"name_collisions={figures.name_collisions} retirements={figures.retirements} "
             f"moves={figures.moves} rollouts={figures.rollouts} reinstated={figures.reinstated} "
             f"admissions={figures.admissions} bundles={figures.bundles} attacks={figures.attacks} "
             f"failures={len(self.failures)}"
@@ -134,7 +134,7 @@ def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary
             total.add(part)
             if part.failures:
                 print("failed seeds:", *(failure.seed for failure in part.failures), file=sys.stderr)
-            if total.seeds % SEEDS_A_LINE == 0:
+            if total.seeds % SEEDS_PER_LINE == 0:
                 print(f"{total.seeds} of {seeds}, {len(total.failures)} failed", file=sys.stderr)
     total.seconds = time.monotonic() - began
     return total
