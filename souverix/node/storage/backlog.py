@@ -90,6 +90,8 @@ class Backlog:
 
         Raises StateUnavailable if the stored report is corrupt, because skipping it would leave a gap.
         """
+        if not self.waiting:  # The link asks after every heartbeat, and numbering would open a write transaction.
+            return None
         while (row := self._first_row_after(sequence)) is None:
             if not self._assign_sequence_numbers():
                 return None

@@ -39,6 +39,17 @@ def test_reports_are_ordered_with_contiguous_sequence_numbers(tmp_path: Path) ->
     assert (kept.waiting, kept.oldest, kept.acknowledged) == (0, 0, count)
 
 
+def test_an_empty_backlog_does_not_use_the_database(tmp_path: Path) -> None:
+    database = open_database(tmp_path)
+    kept = Backlog(database, AgentIdentity(database, NODE))
+    kept.append(state_report("v1"), {})
+    drain_backlog(kept)
+
+    database.close()
+
+    assert kept.next_after(kept.acknowledged) is None
+
+
 def test_everything_survives_a_restart(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     before = Backlog(state.database, AgentIdentity(state.database, NODE))
