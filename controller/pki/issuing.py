@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -194,11 +195,7 @@ class Issuer:
 
     def has_ca_changed_since(self, leaf: x509.Certificate) -> bool:
         """Returns whether the CA has been replaced since `leaf` was issued. Raises `CaUnavailable`."""
-        try:
-            check_issued(leaf, [self.current_ca().certificate], leaf.not_valid_after_utc)
-        except CertificateRejected:
-            return True
-        return False
+        return not _is_issued_by(leaf, self.current_ca().certificate)
 
     def check_published(self) -> None:
         """Raises `CaUnavailable` if the event log lists CAs for this domain, but not the current CA.
@@ -265,3 +262,13 @@ def get_extra_server_names(ca: IssuingCa, leaf: x509.Certificate) -> ServerNames
         name for name in get_dns_names(leaf) if name not in (controller_name, get_node_server_name(controller_name))
     ]
     return ServerNames(dns_names, get_ip_addresses(leaf))
+
+
+# Cached, because the controller checks its own certificate every few seconds.
+@lru_cache(maxsize=16)
+def _is_issued_by(leaf: x509.Certificate, ca: x509.Certificate) -> bool:
+    try:
+        check_issued(leaf, [ca], leaf.not_valid_after_utc)
+    except CertificateRejected:
+        return False
+    return True
