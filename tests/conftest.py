@@ -82,6 +82,17 @@ def pytest_configure() -> None:
     gc.disable()
 
 
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Stops Hypothesis from drawing constants from imported modules, which depend on the selection of tests.
+
+    Hypothesis parses those modules during collection, so a fixture would come too late.
+    """
+    if hypothesis.settings().derandomize:
+        patch = pytest.MonkeyPatch()
+        patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False)
+        session.config.add_cleanup(patch.undo)
+
+
 def pytest_collection_finish() -> None:
     """Makes garbage collection rare, and limits it to the objects that tests create."""
     gc.freeze()
@@ -115,15 +126,6 @@ def _verify_signatures_once() -> Iterator[None]:
     verify = lru_cache(maxsize=4096)(Ed25519Verifier().verify)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Ed25519Verifier, "verify", staticmethod(verify))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _examples_independent_of_imports() -> Iterator[None]:
-    """Stops Hypothesis from drawing constants from imported modules, which depend on the tests that ran before."""
-    with pytest.MonkeyPatch.context() as patch:
-        if hypothesis.settings().derandomize:
-            patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False)
         yield
 
 

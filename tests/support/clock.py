@@ -69,6 +69,9 @@ class Clock:
         self._idle_waiters: list[asyncio.Future[None]] = []
         selector = loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
         self._select = selector.select
+        self._watched_files = selector.get_map()
+        self._write_to_self = loop._write_to_self  # noqa: SLF001
+        patch.setattr(loop, "_write_to_self", self._wake_up_loop)
         self._run_in_executor = self._loop.run_in_executor
         patch.setattr(selector, "select", self._wait_for_events)
         patch.setattr(self._loop, "run_in_executor", self._run_in_thread)
@@ -188,6 +191,11 @@ class Clock:
             self._blocked_threads = running
         return events
 
+    def _wake_up_loop(self) -> None:
+        """Skips the system call if the loop is the caller, as it is whenever an inline executor returns a result."""
+        if asyncio._get_running_loop() is not self._loop:  # noqa: SLF001 the public function raises instead
+            self._write_to_self()
+
     def _wait_for_events(self, timeout_s: float | None) -> Any:
         """Replaces the loop's `select`. `timeout_s` is the time until the next timer, or None if there is none."""
         if timeout_s == 0:
@@ -195,7 +203,8 @@ class Clock:
             if self._turns > FREE_TURNS and not self._runs_in_real_time:
                 self._skipped_ns += TURN_NS
                 self._deliver_thread_result()
-            return self._select(0)
+            # The loop always watches its own wake-up socket, which matters only once the loop has nothing to do.
+            return self._select(0) if len(self._watched_files) > 1 else []
         self._turns = 0
         if events := self._select(0):
             return events

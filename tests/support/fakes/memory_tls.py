@@ -74,7 +74,8 @@ def handshake(client: Credentials | None, listener: ServerCredentials | None, se
     server, is_mutual = listener.current(), listener.require_client_authentication
     if problem := _validity_problem(server):
         raise ConnectionError(problem)
-    _verify_with_openssl(client, server, server_name, is_mutual)
+    if problem := _handshake_problem(client, server, server_name, is_mutual):
+        raise ConnectionError(problem)
     auth = {"transport_security_type": [b"ssl"]}
     if is_mutual:
         if _validity_problem(client):
@@ -95,7 +96,8 @@ def _validity_problem(credentials: Credentials) -> str | None:
 
 
 @lru_cache(maxsize=256)
-def _verify_with_openssl(client: Credentials, server: Credentials, server_name: str, is_mutual: bool) -> None:
+def _handshake_problem(client: Credentials, server: Credentials, server_name: str, is_mutual: bool) -> str | None:
+    """Returns why OpenSSL fails the handshake, if it does. Failures are cached too, because clients retry them."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server_context = _ssl_context(server, is_server=True)
     server_context.verify_mode = ssl.CERT_REQUIRED if is_mutual else ssl.CERT_NONE
@@ -110,7 +112,8 @@ def _verify_with_openssl(client: Credentials, server: Credentials, server_name: 
         try:
             side.do_handshake()
         except ssl.SSLError as error:
-            raise ConnectionError(str(error) if side is dialing else CLOSED_BY_SERVER) from error
+            return str(error) if side is dialing else CLOSED_BY_SERVER
+    return None
 
 
 @lru_cache(maxsize=64)
