@@ -36,8 +36,10 @@ PACKAGES = (
     ("ImageMagick-c++", "7.1~rc1^git2", "noarch", "Epoch: 0"),
 )
 
+# An unprivileged user may be unable to read the Python installation, so all imports come first. Since Python 3.14,
+# `Path.as_uri` imports `urllib.request` on its first call.
 READER = """
-import json, os, pathlib, sys
+import json, os, pathlib, sys, urllib.request
 from souverix.node.host.linux_host import LinuxHost
 os.setgroups([]); os.setgid(int(sys.argv[2])); os.setuid(int(sys.argv[2]))
 sys.path.clear()
