@@ -125,10 +125,9 @@ class TrimmingContract:
     async def test_space_is_reclaimed_without_losing_retained_commits(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
-        empty = await in_use(log)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(8)]
         await append_all(log, lease.leadership, await log.head(), [*large, b"small"])
-        full = await until_in_use(log, lambda used: used >= empty + 8 * MAX_COMMIT_BYTES)
+        full = await until_in_use(log, lambda used: used >= 8 * MAX_COMMIT_BYTES)
         await log.trim(lease.leadership, await log.start(), await place(log, 8))
         await log.reclaim()
         await until_in_use(log, lambda used: used <= full - 7 * MAX_COMMIT_BYTES)

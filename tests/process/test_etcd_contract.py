@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 
@@ -16,20 +14,11 @@ from tests.support.processes.etcd_process import EtcdProcess
 from tests.support.processes.starter import ProcessStarter
 
 
-@pytest.fixture(scope="module")
-def shared_etcd(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
-    """One etcd for all tests that do not disturb it. Each uses its own prefix."""
-    directory = tmp_path_factory.mktemp("shared-etcd")
-    starter = ProcessStarter(directory)
-    etcd = EtcdProcess(starter, etcd_binary, directory / "data")
-    etcd.start()
-    yield etcd
-    starter.stop_all()
-
-
 class TestEtcdLog(StoredLogContract):
     @pytest.fixture
-    def adapter(self, shared_etcd: EtcdProcess) -> NewLog:
-        prefix = f"/contract/{uuid4()}"
+    def adapter(self, start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> NewLog:
+        # Each test has its own etcd, because disk usage and compaction apply to the whole member, not to a prefix.
+        etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "data")
+        etcd.start()
         # Only a supervised etcd reclaims disk space.
-        return lambda: EtcdLog(EtcdAccess([shared_etcd.endpoint]), prefix, own_directory=shared_etcd.data)
+        return lambda: EtcdLog(EtcdAccess([etcd.endpoint]), "/contract", own_directory=etcd.data)
