@@ -69,7 +69,7 @@ class Gap:
     def run_guide(self, registry: Registry) -> str:
         """Runs the page's commands. Returns what they print."""
         stick, printed = self._new_stick(), []
-        for ctl, block in zip((self.root, self.zone), read_shell_blocks(PAGE), strict=True):
+        for ctl, block in zip((self.root, self.zone), read_shell_blocks(f"{PAGE}#transfer-the-image"), strict=True):
             for line in block.replace("registry.example.org", registry.address).splitlines():
                 line = line.replace("stick/*.svxb", shlex.join(map(str, stick.glob("*.svxb"))))
                 done = ctl(*shlex.split(line.replace(" stick/", f" {stick}"))[1:])
