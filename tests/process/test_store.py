@@ -20,7 +20,7 @@ from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "global"
 KILLS = 3
-NODES_PER_LIFE = 60
+NODES_PER_KILL = 60
 
 
 @pytest.fixture
@@ -70,12 +70,12 @@ def find_log_lines(federation: LocalFederation, message: str) -> list[dict[str, 
 def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFederation) -> None:
     ids: list[str] = []
     store = federation.data_dir(DOMAIN) / "store.sqlite"
-    for life in range(KILLS):
-        fresh = [f"n{life}-{number}" for number in range(NODES_PER_LIFE)]
+    for kill_number in range(KILLS):
+        fresh = [f"n{kill_number}-{number}" for number in range(NODES_PER_KILL)]
         with federation.clients(DOMAIN) as client:
             create(client, fresh)
         ids += fresh
-        if life == 1:
+        if kill_number == 1:
             wait_until(partial(holds, store, len(ids)), "a batch in the store")
         federation.processes[f"{DOMAIN}/r1"].kill()
         federation.start_controller(DOMAIN)
@@ -87,12 +87,12 @@ def test_killed_controller_recovers_all_acknowledged_writes(federation: LocalFed
     federation.wait_for_leader(DOMAIN)
     last = find_log_lines(federation, "opened the state store")[-1]
     assert last["rebuild_reason"] == ""
-    assert last["subjects"] > KILLS * NODES_PER_LIFE
+    assert last["subjects"] > KILLS * NODES_PER_KILL
     with federation.clients(DOMAIN) as client:
         assert names(client, ids) == [f"the node {node}" for node in ids]
         everywhere = node_pb2.ListNodesRequest(filter="id = n0-*", include_subtree=True)
         reply = client.stub.ListNodes(everywhere, timeout=DEADLINE_S)
-        assert reply.total_size == NODES_PER_LIFE
+        assert reply.total_size == NODES_PER_KILL
         assert reply.read_model.pending_node_count == 0
     restored = find_log_lines(federation, "loaded cached node summaries")[-1]
-    assert (restored["rows"], restored["pending"]) == (KILLS * NODES_PER_LIFE, 0)
+    assert (restored["rows"], restored["pending"]) == (KILLS * NODES_PER_KILL, 0)
