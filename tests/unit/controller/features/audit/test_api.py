@@ -275,9 +275,15 @@ async def test_modified_byte_in_the_stored_log_is_detected_and_located(root: Con
 
 
 async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(root: Controller) -> None:
+    def rename_replica(encoded: bytes) -> bytes:
+        # Edit the field, because a search for its two bytes could also match inside a random signature or hash.
+        commit = event_pb2.Commit.FromString(encoded)
+        commit.replica = "r2"
+        return commit.SerializeToString()
+
     for number in range(3):
         await audit(root, number)
-    edit_commit(root, root.state.next_offset - 2, lambda b: b.replace(b"r1", b"r2"))
+    edit_commit(root, root.state.next_offset - 2, rename_replica)
     steps = await verify_audit(root, all_lanes=True)
     assert set(faults(steps)) == {LOG}
 
