@@ -17,7 +17,8 @@ from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
 from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule, read_permit
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
-from controller.fleet.assignment.tracking import get_limits
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.tracking import comparable_specs, get_limits
 from controller.fleet.configuration_drift import compute_configuration_hash
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,
@@ -298,7 +299,7 @@ class DesiredStates:
         }
         for step in open_steps(node.record)[-1:]:
             step_names = {component.name for component in step.components}
-            if step.is_urgent or step.source in excepted_policies:
+            if (step.is_urgent and not _is_edited_while_soaking(node, step)) or step.source in excepted_policies:
                 exempt_names |= step_names
             elif not step_names <= exempt_names:
                 exempt_names -= step_names  # A step's components change together.
@@ -382,6 +383,14 @@ def _with_postponed_command(state: MaintainedState, command_id: str, *, is_withd
     config.postponed_command.command_id = command_id
     config.postponed_command.is_withdrawn = is_withdrawn
     return state._replace(apply=config)
+
+
+def _is_edited_while_soaking(node: AssignedNode, step: Step) -> bool:
+    """Returns whether a node has applied a step, and the assigned spec of the step's components has changed since."""
+    if step.state != StepPhase.SOAKING.value:
+        return False
+    expected_states = node.expected_components(node.rendered, [component.name for component in step.components])
+    return comparable_specs(expected_states) != comparable_specs(step.components)
 
 
 def _list_policy_components(node: AssignedNode, policy: str) -> set[str]:

@@ -401,7 +401,7 @@ class _StepTracker:
             return True
         if step.state == StepPhase.STUCK.value or not (expected_states and self._has_effect(step)):
             return False
-        if self._awaits_permit(step):
+        if self._awaits_permit(step) or self._is_edit_blocked(step):
             return True
         previous_components = {component.name: component for component in step.components}
         for component in expected_states:
@@ -422,6 +422,11 @@ class _StepTracker:
             return False
         permitted_names = set(read_permit(state_view, domain, node_id).components)
         return permitted_names.isdisjoint(_get_component_names(step))
+
+    def _is_edit_blocked(self, step: Step) -> bool:
+        """Returns whether a freeze or constraint keeps an edit of the step's components from a soaking node."""
+        is_soaking = step.state == StepPhase.SOAKING.value and self._report.matches_all(step.components)
+        return is_soaking and bool(check_constraints(self._node, step, self._now_ms).reasons)
 
     def _has_effect(self, step: Step) -> bool:
         """Returns whether a step's revision still affects any of the step's components."""

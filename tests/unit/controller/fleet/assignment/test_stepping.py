@@ -6,6 +6,7 @@ import pytest
 
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.rules import choose_revision
+from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
 from controller.fleet.state_view import timestamp
 from federation.events.aspects import ACTUAL_STATE, NODE_ASSIGNMENT, SUPPLY_POLICY
@@ -23,6 +24,8 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
     site_during_update,
     site_on_stable_revision,
 )
+
+DAY_MS = 24 * 3_600_000
 
 
 def test_revision_choice_depends_on_pin_wave_and_rollout_state() -> None:
@@ -138,6 +141,44 @@ def test_urgent_rollback_or_exception_bypasses_a_freeze_only_for_its_own_changes
         site.control(action)
     site.step(has_free_slot=False)
     assert site.delivered() == expected
+
+
+def site_soaking_in_freeze(*, is_rollback: bool) -> AssignmentHarness:
+    """Returns a site whose node is soaking an update or an urgent rollback, in a freeze that lasts for a day."""
+    site = site_during_update()
+    site.report(V2)
+    site.configure(freezes=[domain_pb2.ChangeFreeze(end_time=timestamp(site.root.now_ms + DAY_MS))])
+    if is_rollback:
+        site.control("ABORT")
+        site.step(has_free_slot=False)
+        assert site.delivered() == V1
+        site.report(V1)
+    assert site.state() is StepPhase.SOAKING
+    return site
+
+
+@pytest.mark.parametrize("is_rollback", [True, False])
+@pytest.mark.parametrize("source", ["override", "unstaged"])
+def test_an_edit_during_a_soak_waits_for_the_freeze_and_does_not_stall_the_step(source: str, is_rollback: bool) -> None:
+    site = site_soaking_in_freeze(is_rollback=is_rollback)
+    edit = {"sip": component_spec(port=1)}
+    if source == "override":
+        site.override(sip=edit["sip"])
+    else:
+        site.edit(edit, "site", strategy=None)
+    site.follow()
+    assert not site.delivered()
+    site.follow(SOAK_MS)
+    assert (site.state(), site.delivered()) == (StepPhase.SUCCEEDED, {})
+    site.follow(DAY_MS)
+    assert site.delivered() == {"sip": component_spec("1.0" if is_rollback else "2.0", port=1)}
+
+
+def test_a_node_that_fails_while_soaking_an_urgent_rollback_can_be_repaired_during_a_freeze() -> None:
+    site = site_soaking_in_freeze(is_rollback=True)
+    site.override(sip=component_spec(port=1))
+    site.report(V1, DOWN)
+    assert site.delivered() == {"sip": component_spec("1.0", port=1)}
 
 
 def test_a_retry_does_not_use_an_undelivered_override_as_its_canary() -> None:
