@@ -22,7 +22,7 @@ from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
 from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.fleet.assignment.record import describe_steps
-from controller.fleet.assignment.resolution import resolve_node_release
+from controller.fleet.assignment.resolution import resolve_approved_release
 from controller.fleet.desired.change_rules import check_change_allowed
 from controller.fleet.desired.effective import get_declared_versions
 from controller.fleet.domain_rules import path_to
@@ -281,7 +281,7 @@ def build_full_node(
             set_time(blocker.end_time, verdict.until_ms)
     for field, version in get_declared_versions(desired_state.desired).items():
         if supply_policy.admits(node.domain, version, field.component):
-            release = resolve_node_release(supply_policy, node.domain, subject, field.component, version)
+            release = resolve_approved_release(assignment, desired_state, field.component, version)
             reason = release.rejection if release else ""
         else:
             reason = supply_policy.coverage(node.domain, version, field.component).message

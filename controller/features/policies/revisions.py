@@ -11,7 +11,7 @@ from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.revisions.edits import describe_unstaged_hold, find_retained_holds, is_same_revision
 from controller.fleet.revisions.history import PolicyHistory, Revision
 from controller.fleet.rollouts.controls import undo_target
-from controller.fleet.rollouts.gates import why_release_changed, why_unapproved
+from controller.fleet.rollouts.gates import describe_changed_release, why_release_changed, why_unapproved
 from controller.fleet.state_view import StateView
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
@@ -115,6 +115,8 @@ def _get_revision_state(
         return policy_pb2.REVISION_STATE_AWAITING_APPROVAL, why_unapproved(history)
     if revision is history.stable:
         reason = f"paused {_stop_reason(revision)}" if revision.is_paused else ""
+        if revision.is_under_review and not reason:
+            reason = describe_changed_release(state_view, revision)
         return policy_pb2.REVISION_STATE_STABLE, reason
     if revision is not history.current:
         return policy_pb2.REVISION_STATE_SUPERSEDED, "lost to a concurrent edit" if revision.is_loser else ""

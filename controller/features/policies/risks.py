@@ -9,6 +9,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.features.rollouts.plan import format_name_list
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.guard import render
+from controller.fleet.assignment.resolution import find_bypassed_approval
 from controller.fleet.configuration_drift import format_path
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.documents import Keys, changed_paths, get_value
@@ -36,6 +37,7 @@ class NodeUpdate:
         redelivered: Collection[str] = (),
     ) -> None:
         self._node, self._can_read, self._supply_policy = node, can_read, node.assignments.supply_policy
+        self._previous_state = before
         self._previously_declared, self._declared = before.desired.components, after.desired.components
         self._before = render(before, node.report.actual, previous_supply_policy or self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
@@ -102,6 +104,16 @@ class NodeUpdate:
             yield f"{no_rollback}: it has no artifact, and the node has pinned signers"
         elif not (previous_component and previous_component.target_version) and name not in self._before.guarded:
             yield f"{no_rollback}: no policy or override declares that version"
+        elif previous_component and self._is_unapproved(name, version := previous_component.target_version):
+            yield f"a rollback to {name} {version} will not use its artifact, which no approval covers"
+
+    def _is_unapproved(self, name: str, version: str) -> bool:
+        """Returns whether a component's previous version has an artifact that its approval does not cover."""
+        artifacts = self._supply_policy.release_artifacts(self._node.domain, version, name) if version else []
+        return any(
+            find_bypassed_approval(self._node, self._previous_state, name, artifact.claim.digest)
+            for artifact in artifacts
+        )
 
     def _iter_configuration_warnings(self, name: str) -> Iterator[str]:
         state, previous_component = self._node.report.get_component_state(name), self._before.components.get(name)

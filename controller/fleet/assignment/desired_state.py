@@ -16,7 +16,7 @@ from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
 from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule, read_permit
 from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
-from controller.fleet.assignment.resolution import resolve_node_release
+from controller.fleet.assignment.resolution import resolve_approved_release, resolve_node_release
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.tracking import comparable_specs, get_limits
 from controller.fleet.configuration_drift import compute_configuration_hash
@@ -164,7 +164,7 @@ class DesiredStates:
         for name, version in versions.items():
             if version in ("", report.get_component_state(name).version):
                 continue
-            release = self._resolve_release(domain, subject, name, version)
+            release = resolve_node_release(self._supply_policy, domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
             if release and release.content and release.content.digest and is_admitted:
                 component = upcoming_config.components[name]
@@ -193,12 +193,13 @@ class DesiredStates:
         self, domain: str, node: str, config: action_pb2.ResolvedConfig
     ) -> Iterator[attestation_pb2.PlannedUpdate]:
         """Yields the expected measurements of each component after a node has applied a spec."""
+        assigned_node = self._read_node(domain, node)
         for name, component in sorted(config.components.items()):
             version = component.target_version
             update = attestation_pb2.PlannedUpdate(
                 component=name, version=version, is_removal=component.updater in REMOVALS
             )
-            release = self._resolve_release(domain, f"nodes/{node}", name, version)
+            release = _resolve_assigned_release(assigned_node, name, version)
             artifact = self._supply_policy.artifact(domain, version, name)
             is_deliverable = release is not None and not release.rejection
             if is_deliverable and artifact and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
@@ -343,7 +344,7 @@ class DesiredStates:
                 if spec.HasField("configuration"):
                     resolved_component.document.SetInParent()
                     resolved_component.document.MergeFrom(spec.configuration)
-        self._add_releases(config, node.domain, node.subject)
+        self._add_releases(config, node)
         for step in steps[-1:]:
             if step_component_names := [
                 component.name for component in step.components if component.name in config.components
@@ -355,9 +356,9 @@ class DesiredStates:
             config.policy, config.policy_version = policy.policy, policy.spec.version
         return config
 
-    def _add_releases(self, config: action_pb2.ResolvedConfig, domain: str, subject: str) -> None:
+    def _add_releases(self, config: action_pb2.ResolvedConfig, node: AssignedNode) -> None:
         """Adds the resolved release and payload digest to each component in `config`."""
-        supply_policy = self._supply_policy
+        supply_policy, domain = self._supply_policy, node.domain
         is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         for name, component in config.components.items():
             version = component.target_version
@@ -365,17 +366,16 @@ class DesiredStates:
             for irreversible_version, reason in supply_policy.index.irreversible_versions(domain, name).items():
                 if version not in ("", irreversible_version) and not is_downgrade(version, irreversible_version):
                     component.irreversible_versions[irreversible_version] = reason
-            release = self._resolve_release(domain, subject, name, version)
+            release = _resolve_assigned_release(node, name, version)
             if release is not None:
                 component.release.CopyFrom(release_message(supply_policy, domain, release))
                 component.payload_digest = component.release.content.digest
             elif is_enforced and version:
                 component.release.rejection = f"{name} {version} has no artifact"
 
-    def _resolve_release(self, domain: str, subject: str, name: str, version: str) -> NodeRelease | None:
-        if not version:
-            return None
-        return resolve_node_release(self._supply_policy, domain, subject, name, version)
+
+def _resolve_assigned_release(node: AssignedNode, name: str, version: str) -> NodeRelease | None:
+    return resolve_approved_release(node, node.effective, name, version) if version else None
 
 
 def _with_postponed_command(state: MaintainedState, command_id: str, *, is_withdrawn: bool) -> MaintainedState:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from controller.fleet.assignment.assigned import Assignments
+from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import owner_domain
-from controller.fleet.desired.effective import GovernedField, get_declared_versions
+from controller.fleet.desired.effective import EffectiveState, GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
+from controller.fleet.revisions.history import Revision
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease, build_node_release
@@ -59,6 +60,46 @@ def resolve_node_release(
     )
     return release._replace(
         rejection=f"{release.artifact} supports only {supported_platforms}, but this node {node_description}"
+    )
+
+
+def resolve_approved_release(
+    node: AssignedNode, state: EffectiveState, component: str, version: str
+) -> NodeRelease | None:
+    """Like `resolve_node_release`, but never returns content that the approval of a version in `state` does not cover.
+
+    Admission cannot ensure this, because an upstream or disconnected controller can publish an artifact at any time. A
+    version that was approved without an artifact is delivered without one, unless the supply policy requires one.
+    """
+    supply_policy = node.assignments.supply_policy
+    release = resolve_node_release(supply_policy, node.domain, node.subject, component, version)
+    if release is None or not release.artifact:
+        return release
+    revision = find_bypassed_approval(node, state, component, release.spec.digest)
+    if revision is None:
+        return release
+    is_enforced = supply_policy.mode(node.domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+    if is_enforced or component in revision.record.release_digests:
+        return _rejected_release(describe_unapproved_release(revision, component))
+    return None
+
+
+def find_bypassed_approval(node: AssignedNode, state: EffectiveState, component: str, digest: str) -> Revision | None:
+    """Returns the revision that sets a component's version in `state`, if its approval does not cover `digest`."""
+    source = state.decided_by.get(str(GovernedField(VERSION_FIELD, component)))
+    policy = next((policy for policy in state.policies if policy.name == source), None)
+    revision = node.assignments.revision(policy.name, policy.revision) if policy else None
+    if revision is None or not revision.is_under_review:
+        return None
+    return None if revision.record.release_digests.get(component) == digest else revision
+
+
+def describe_unapproved_release(revision: Revision, component: str) -> str:
+    """Explains why nodes do not receive the artifact of a version that an approved revision declares."""
+    policy, version = f"{revision.owner}/{revision.policy}", revision.spec.components[component].target_version
+    return (
+        f"the approval of revision {revision.id} does not cover the artifact of {component} {version}; to use the "
+        f"artifact, run `souverixctl rollout retry {policy}` and have the new revision approved"
     )
 
 

@@ -9,11 +9,13 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.desired.effective import effective_state
 from federation.errors import WrongState
 from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC
 from federation.events.identifiers import Key
-from souverix.v1 import domain_pb2, node_pb2, policy_pb2
+from souverix.agent.v1 import action_pb2
+from souverix.v1 import artifact_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.support.builders.components import app
 from tests.unit.controller.features.rollouts.rbac_steps import (
     ADMIN,
@@ -22,6 +24,7 @@ from tests.unit.controller.features.rollouts.rbac_steps import (
     add_node,
     approve,
     assigned_version,
+    control_rollout,
     create_artifact,
     move_node,
     serve_with_rbac,
@@ -31,6 +34,8 @@ from tests.unit.controller.features.rollouts.rbac_steps import (
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.rpc.partitioned_zone import FLEET_ADMIN, ZONE, run_partitioned_zone
 from tests.unit.controller.single_controllers import expect_rpc_error
+
+ALL = "domains/zone/policies/all"
 
 
 @pytest.fixture
@@ -169,6 +174,49 @@ async def test_content_cannot_be_added_to_an_already_declared_version(controller
     await start_rollout(controller, components=app("4.0"))
     await approve(controller)
     await assert_needs_approval(create_artifact(controller, "zone", "app-4", "4.0", "b"))
+
+
+async def approve_version(controller: Controller, version: str) -> None:
+    await set_policy(controller, "all", components=app(version))
+    await approve(controller, name=ALL)
+
+
+def delivered_app(controller: Controller) -> action_pb2.ResolvedComponent:
+    return DesiredStates(controller.replica.state).resolve_spec("zone", "n1").components["app"]
+
+
+async def test_content_that_is_published_upstream_after_an_approval_needs_another(controller: Controller) -> None:
+    await approve_version(controller, "4.0")
+    approved = delivered_app(controller)
+    await create_artifact(controller, "global", "late", "4.0", "b")
+    assert delivered_app(controller) == approved
+    history = await controller.stub.ListPolicyRevisions(policy_pb2.ListPolicyRevisionsRequest(name=ALL), **ADMIN)
+    assert "rollout retry zone/all" in history.revisions[0].reason
+
+    await control_rollout(controller, rollout_pb2.ROLLOUT_ACTION_RETRY, ALICE, ALL)
+    assert delivered_app(controller) == approved
+    await approve(controller, name=ALL)
+    assert delivered_app(controller).payload_digest == f"sha256:{'b' * 64}"
+
+
+async def test_an_upstream_release_cannot_replace_approved_content(controller: Controller) -> None:
+    await create_artifact(controller, "zone", "reviewed", "4.0", "a")
+    await approve_version(controller, "4.0")
+    assert delivered_app(controller).payload_digest == f"sha256:{'a' * 64}"
+    await create_artifact(controller, "global", "other", "4.0", "b")
+    deletion = artifact_pb2.DeleteArtifactRequest(name="domains/zone/artifacts/reviewed", force=True)
+    await controller.stub.DeleteArtifact(deletion, **ADMIN)
+
+    component = delivered_app(controller)
+    assert not component.payload_digest
+    assert "does not cover" in component.release.rejection
+    node = (await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"), **ADMIN)).node
+    assert [held.reason for held in node.effective_desired_state.held_back] == [component.release.rejection]
+
+
+async def test_a_revision_from_before_the_requirement_uses_a_later_artifact(controller: Controller) -> None:
+    await create_artifact(controller, "global", "late", "1.0", "b")
+    assert delivered_app(controller).payload_digest == f"sha256:{'b' * 64}"
 
 
 async def test_adding_and_removing_a_component_need_approval(controller: Controller) -> None:

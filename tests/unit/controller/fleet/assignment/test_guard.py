@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from controller.features.policies.risks import NodeUpdate
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
@@ -75,6 +76,23 @@ def test_abort_does_not_roll_a_stuck_node_back_from_an_irreversible_release() ->
     site.step()
     site.follow()
     assert (site.delivered(), site.state()) == ({}, StepPhase.STUCK)
+
+
+def test_a_plan_warns_that_a_rollback_cannot_use_unapproved_content() -> None:
+    site = AssignmentHarness()
+    site.edit(V1, strategy={"needs_approval": True})
+    site.control("APPROVE")
+    site.promote()
+    site.join()
+    site.report(V1)
+    artifact = artifact_pb2.ArtifactSpec(component="sip", version="1.0", digest=f"sha256:{'0' * 64}")
+    site.write(EXISTENCE, records_pb2.Existence(exists=True), "artifacts/sip")
+    site.write(ARTIFACT, artifact, "artifacts/sip")
+    site.edit(V2)
+    site.control("APPROVE")
+    node = site.node
+    warnings = NodeUpdate(node, node.effective, node.desired, lambda _: True).warnings()
+    assert any(warning.startswith("a rollback to sip 1.0 will not use its artifact") for warning in warnings)
 
 
 def test_agent_receives_the_irreversible_versions() -> None:
