@@ -279,6 +279,41 @@ def test_pruning_two_policies_does_not_activate_the_lower_priority_policy(
     assert write_times(nodes) == before
 
 
+def add_overriding_policy(repository: Repository, **strategy: Any) -> None:
+    """Overrides the policy `sip` with `hotfix`, and then lowers the priority of `hotfix` with the given strategy."""
+    repository.commit({"expires": 300}, "hotfix", priority=1)
+    repository.ctl("apply --yes -f", repository.file)
+    repository.await_completion("hotfix")
+    repository.commit({"expires": 300}, "hotfix", priority=-1, strategy=STRATEGY | strategy)
+    repository.ctl("apply --yes -f", repository.file)
+    repository.commit({}, "unrelated", components=None, strategy=None)
+
+
+def test_prunes_ignore_a_precedence_that_awaits_approval(repository: Repository, nodes: list[Host]) -> None:
+    add_overriding_policy(repository, needsApproval=True)
+    assert "global/hotfix: waiting to prune until global/sip is complete" in repository.apply().err
+    repository.await_completion()
+    assert expiries(nodes) == [300, 300]
+
+
+def test_prunes_wait_for_a_change_of_precedence_to_roll_out(repository: Repository, nodes: list[Host]) -> None:
+    add_overriding_policy(repository, condition="id = n1")
+    repository.fleet.advance(seconds=4 * SOAK_TIME_S)
+    assert expiries(nodes) == [600, 300]
+
+    assert repository.diff().count("waiting to prune until global/hotfix is complete") == 2
+    assert repository.apply().err.count("waiting to prune until global/hotfix is complete") == 2
+
+    repository.ctl("set policy global/hotfix --condition 'id != none' --yes")
+    repository.await_completion("hotfix")
+    before = write_times(nodes)
+    repository.ctl("apply --prune --take-over --yes -f", repository.file)
+    repository.await_completion("hotfix")
+    repository.roll_out()
+    assert repository.diff(ExitCode.OK) == ""
+    assert write_times(nodes) == before
+
+
 @pytest.mark.parametrize(("is_enforced", "lower", "higher"), [(False, "global", "cell"), (True, "cell", "global")])
 def test_prunes_are_ordered_across_domains(fleet: Fleet, is_enforced: bool, lower: str, higher: str) -> None:
     repository = Repository(fleet)

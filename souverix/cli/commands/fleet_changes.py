@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import dropwhile
 from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -33,7 +34,7 @@ from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.field_paths import changed_fields, encode_fields, leaf_values
 from souverix.manual_changes import MANUAL_DELETION_KEY, OWNER_LABEL, describe_changes, find_overwritten, paths_overlap
 from souverix.trust.secret_values import PREFIX
-from souverix.v1 import apply_pb2, domain_pb2, policy_pb2
+from souverix.v1 import apply_pb2, domain_pb2, policy_pb2, rollout_pb2
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,8 @@ class ResourceChange:
     declared_paths: Sequence[str] = ()
     #: Describes who deleted the resource manually, if it does not exist for that reason.
     manual_deletion: str = ""
+    #: For a policy to prune, the specs of the revisions that nodes may still run, newest first.
+    active_specs: Sequence[policy_pb2.PolicySpec] = ()
 
     @property
     def name(self) -> str:
@@ -226,15 +229,35 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
     owner_filter = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
     for kind in reversed([candidate for candidate in KINDS.values() if candidate not in SINGLETON_KINDS]):
         # Domains are listed parents first, but must be deleted children first.
-        resources = list(reversed(list_resources(session, kind, filter=owner_filter)))
-        if kind is POLICIES:
-            resources.sort(key=partial(precedence_key, depths=fetch_domain_depths(session)))
-        changes += [
+        prunes = [
             ResourceChange(kind, resource, None)
-            for resource in resources
+            for resource in reversed(list_resources(session, kind, filter=owner_filter))
             if get_owner(resource) == owner and resource.name not in names
         ]
+        if kind is POLICIES:
+            prunes = [replace(prune, active_specs=_fetch_active_specs(session, prune.before)) for prune in prunes]
+            prunes.sort(key=partial(list_precedences, depths=fetch_domain_depths(session)))
+        changes += prunes
     return changes
+
+
+def _fetch_active_specs(session: Session, policy: policy_pb2.Policy) -> list[policy_pb2.PolicySpec]:
+    """Returns the specs of the revisions that nodes may still run, newest first. Raises ApiError.
+
+    Until a rollout completes, a node can be at any revision from the current one back to the last unstaged one.
+    """
+    if session.connection.call(rollout_pb2.GetRolloutRequest(name=policy.name)).rollout.complete:
+        return [policy.spec]
+    revisions = session.connection.fetch_all(policy_pb2.ListPolicyRevisionsRequest(name=policy.name)).revisions
+    specs = []
+    for revision in dropwhile(lambda revision: revision.id != policy.current_revision, revisions):
+        if not revision.deleted:
+            specs.append(revision.spec)
+        # Another unstaged revision may have been superseded without ever being approved.
+        is_approved = revision.approver or revision.id == policy.stable_revision
+        if is_approved and not revision.spec.HasField("strategy"):
+            break
+    return specs or [policy.spec]
 
 
 def fetch_domain_depths(session: Session, domain: str = "") -> dict[str, int]:
@@ -244,10 +267,12 @@ def fetch_domain_depths(session: Session, domain: str = "") -> dict[str, int]:
     return {domain_id: depth for listed in domains for depth, domain_id in enumerate(listed.path)}
 
 
-def precedence_key(policy: policy_pb2.Policy, depths: Mapping[str, int]) -> tuple[bool, int, int, str]:
-    """Returns a key that sorts policies from the lowest precedence to the highest, given their domains' depths."""
-    depth = depths.get(policy.domain, 0)
-    return policy.spec.enforced, -depth if policy.spec.enforced else depth, policy.spec.priority, policy.id
+def list_precedences(prune: ResourceChange, depths: Mapping[str, int]) -> list[tuple[bool, int, int, str]]:
+    """Returns the precedences that a policy to prune can have on nodes, lowest first, given the domains' depths."""
+    depth, policy_id = depths.get(prune.before.domain, 0), prune.before.id
+    return sorted(
+        {(spec.enforced, -depth if spec.enforced else depth, spec.priority, policy_id) for spec in prune.active_specs}
+    )
 
 
 def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) -> int | None:

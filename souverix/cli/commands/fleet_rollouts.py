@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from souverix.cli.commands.declarations import Declaration, get_owner
 from souverix.cli.commands.fleet.policies import POLICIES
-from souverix.cli.commands.fleet_changes import ResourceChange, fetch_domain_depths, precedence_key
+from souverix.cli.commands.fleet_changes import ResourceChange, fetch_domain_depths, list_precedences
 from souverix.cli.commands.supply.artifacts import ARTIFACTS
 from souverix.cli.session import Session
 from souverix.client import StatusCode
@@ -38,7 +38,7 @@ def preview_policy_change(
         for earlier_change in earlier_changes
         if earlier_change.kind is POLICIES and not earlier_change.blocker
     }
-    for name in sorted(set(blockers) - {earlier_change.name for earlier_change in earlier_changes}):
+    for name in sorted(set(blockers) - {other.name for other in (*earlier_changes, change)}):
         preceding_policies[name] = _find_policy(session, name)
     request = policy_pb2.PreviewPolicyRequest(
         name=change.name, spec=change.after and change.after.spec, thorough=thorough
@@ -82,7 +82,7 @@ def find_prune_blockers(
     """
     if change.kind is not POLICIES or change.after is not None:
         return []
-    domain, components = change.before.domain, _fetch_active_components(session, change.before)
+    domain, components = change.before.domain, _list_components(change)
     depths = fetch_domain_depths(session, domain) or {domain: 0}  # The path is unknown before the first sync.
     edits = [other for other in pending_changes if other.kind is POLICIES and _get_domain(other.name) in depths]
     # A constraints-only policy is deleted last, because any pending policy for its nodes could be its replacement.
@@ -94,16 +94,25 @@ def find_prune_blockers(
         for name in _iter_incomplete_policies(session, domain, depths)
         if _get_domain(name) == domain or not _has_other_owner(session, name, get_owner(change.before))
     }
+    components_by_rollout.pop(change.name, None)
+    precedences = list_precedences(change, depths)
     for edit in edits:
         if edit.after is not None:
             before = edit.before.spec.components if edit.before else ()
             components_by_rollout.setdefault(edit.name, set()).update(before, edit.after.spec.components)
-        elif precedence_key(edit.before, depths) < precedence_key(change.before, depths):
+        elif edit.name == change.name:
+            continue
+        elif (other_precedences := list_precedences(edit, depths))[-1] < precedences[0]:
             # Delete the lower-precedence policy first. Otherwise its values would take effect when this policy is
             # deleted.
-            components_by_rollout.setdefault(edit.name, set()).update(edit.before.spec.components)
-        else:
+            components_by_rollout.setdefault(edit.name, set()).update(_list_components(edit))
+        elif precedences[-1] < other_precedences[0]:
             components_by_rollout.pop(edit.name, None)
+        else:
+            # Each policy may override the other on some nodes, so wait until the change of precedence has rolled out.
+            for prune in (change, edit):
+                if len(list_precedences(prune, depths)) > 1:
+                    components_by_rollout.setdefault(prune.name, set()).update(_list_components(edit))
     return prune_blockers(
         components, ((name, policy_components, False) for name, policy_components in components_by_rollout.items())
     )
@@ -155,15 +164,9 @@ def find_unfinished_rollouts(
     ]
 
 
-def _fetch_active_components(session: Session, policy: policy_pb2.Policy) -> set[str]:
-    """Returns the components of a policy's latest and stable revisions."""
-    components = set(policy.spec.components)
-    if policy.stable_revision != policy.latest_revision:
-        request = policy_pb2.ListPolicyRevisionsRequest(name=policy.name)
-        for revision in session.connection.fetch_all(request).revisions:
-            if revision.id == policy.stable_revision:
-                components.update(revision.spec.components)
-    return components
+def _list_components(prune: ResourceChange) -> set[str]:
+    """Returns the components that a policy to prune declares, or may still set on nodes."""
+    return {name for spec in (prune.before.spec, *prune.active_specs) for name in spec.components}
 
 
 def _fetch_historical_components(session: Session, policy: str) -> set[str]:
