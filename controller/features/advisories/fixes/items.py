@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterator
 from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.fixes.item_store import ItemStore
 from controller.features.advisories.fixes.releases import FindingsLoader, format_list
 from controller.features.advisories.fixes.selection import (
     OVERFLOW_SUBJECT,
@@ -17,7 +18,6 @@ from controller.features.advisories.fixes.selection import (
     VulnerabilitySelection,
 )
 from controller.features.advisories.fixes.suggestions import MAX_NAMES_PER_ITEM, FixFinder, FixSuggestion
-from controller.features.advisories.fixes.unknown_nodes import UnknownNodesFile
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity
@@ -68,7 +68,7 @@ class VulnerabilityItems:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._selection: VulnerabilitySelection | None = None
-        self._unknown_nodes = UnknownNodesFile(replica.config.controller.data_dir)
+        self._store = ItemStore(replica.config.controller.data_dir)
         #: The input revisions from which the current selection and fix suggestions were computed, and the number of
         #: commits that could have affected the suggestions.
         self._selection_revision: Hashable = None
@@ -109,7 +109,7 @@ class VulnerabilityItems:
             return
         state, revision = self._replica.state, await self._matches.revision()
         if self._selection is None or revision != self._selection_revision:
-            saved = [] if self._selection else await self._unknown_nodes.load(self._replica.nodes.columns)
+            saved = [] if self._selection else await self._store.load(self._replica.nodes.columns.ids)
             scan = await self._matches.scan_domains(state.authority.records)
             if not scan.feeds:  # The first matching pass has not finished.
                 return
@@ -129,7 +129,7 @@ class VulnerabilityItems:
             )
             await asyncio.sleep(0)
         self._signal = VulnerabilitySignal(items, self._selection.may_exist)
-        await self._unknown_nodes.save(self._selection.unknown.values(), columns)
+        await self._store.save(self._selection.iter_unresolved(), columns.ids)
         self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 
 

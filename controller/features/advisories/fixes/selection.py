@@ -22,6 +22,7 @@ from controller.features.advisories.matching.matches import WORST_FIRST, Matched
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.scan import VulnerabilityFinding, VulnerabilityScan
 from controller.features.advisories.osv.builds import identify_build
+from controller.features.advisories.osv.ecosystems import package_ecosystem
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.supply.sboms.component import SbomComponent
@@ -84,7 +85,8 @@ def needs_attention(vulnerability: MatchedVulnerability) -> bool:
 class VulnerabilitySelection:
     """The vulnerabilities in a node scan that need attention.
 
-    `previous` is the result of the last pass, if any. For the first pass, `saved` is `unknown` from before the restart.
+    `previous` is the result of the last pass, if any. The first pass receives `saved` instead, which is the result
+    of `iter_unresolved` before the restart.
     """
 
     def __init__(
@@ -102,8 +104,10 @@ class VulnerabilitySelection:
         self.overflow: dict[str, OverflowSummary] = {}
         self.affected = list(self._select_most_severe())
         #: The previously affected nodes whose status is now unknown, keyed by (domain, subject).
-        self.unknown: dict[tuple[str, str], AffectedNodes] = {}
-        self.affected += self._carry_over_unknown(previous._iter_unresolved() if previous else saved)
+        self._unknown: dict[tuple[str, str], AffectedNodes] = {}
+        #: The previous items that cannot be evaluated until a lost feed returns. They are not shown.
+        self._without_feed: list[AffectedNodes] = []
+        self.affected += self._carry_over_unknown(previous.iter_unresolved() if previous else saved)
         #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
         #: tracks the items raised for them in the meantime.
         self._pending_since_startup: set[tuple[str, str]] = (
@@ -118,9 +122,20 @@ class VulnerabilitySelection:
 
     def may_exist(self, domain: str, subject: str) -> bool:
         """Returns whether an item's cause may persist, even if the item was displaced or predates this process."""
-        if self._is_present(domain, subject) or (domain, subject) in self._shown_keys:
+        key = (domain, subject)
+        if self._is_present(domain, subject) or key in self._shown_keys or key in self._unknown:
             return True
-        return (domain, subject) not in self._once_shown and self._is_pending(domain, subject)
+        return key not in self._once_shown and self._is_pending(domain, subject)
+
+    def iter_unresolved(self) -> Iterator[AffectedNodes]:
+        """Yields the items that the next pass must check, each with both its affected nodes and its unknown nodes."""
+        remaining_unknown = dict(self._unknown)
+        for item in self.affected:
+            if item.is_known:
+                unknown = remaining_unknown.pop((item.domain, item.subject), None)
+                yield item._replace(rows=np.append(item.rows, unknown.rows)) if unknown else item
+        yield from remaining_unknown.values()
+        yield from self._without_feed
 
     def _is_present(self, domain: str, subject: str) -> bool:
         """Returns whether the vulnerability identified by an attention item's subject affects the domain."""
@@ -194,12 +209,6 @@ class VulnerabilitySelection:
                 ),
             )
 
-    def _iter_unresolved(self) -> Iterator[AffectedNodes]:
-        """Yields each item with both its affected nodes and its unknown nodes."""
-        for item in self.affected:
-            unknown = self.unknown.get((item.domain, item.subject))
-            yield item._replace(rows=np.append(item.rows, unknown.rows)) if unknown else item
-
     def _carry_over_unknown(self, previous_items: Iterable[AffectedNodes]) -> list[AffectedNodes]:
         """Records the previously affected nodes whose status is now unknown.
 
@@ -212,9 +221,13 @@ class VulnerabilitySelection:
         inconclusive = functools.cache(lambda package: self._group_by_location([self._scan.inconclusive_uses(package)]))
         switched = functools.cache(lambda origin: self._group_by_location([self._scan.list_uses_after_switch(*origin)]))
         retained_items: dict[str, list[AffectedNodes]] = defaultdict(list)
+        complete_feeds = {feed.ecosystem for feed in self._scan.feeds if feed.HasField("content_time")}
         for item in previous_items:
             if (vulnerability := matches.vulnerabilities.get(item.vulnerability)) is None:
-                continue  # The advisories were withdrawn or corrected.
+                # The advisories were withdrawn or corrected, unless their feed is missing.
+                if any(package_ecosystem(package.package) not in complete_feeds for package, _ in item.packages):
+                    self._without_feed.append(item)
+                continue
             location, key = (item.domain, item.component), (item.domain, item.subject)
             unknown_uses = [*without_sbom.get(location, ()), *find_undecided(vulnerability.id).get(location, ())]
             for package in {was_affected.package for was_affected, _ in item.packages}:
@@ -230,9 +243,9 @@ class VulnerabilitySelection:
             if not rows:
                 continue
             if len(remaining_rows := np.intersect1d(item.rows, np.concatenate(rows))):
-                self.unknown[key] = item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
+                self._unknown[key] = item._replace(rows=remaining_rows, is_known=False, reboot_count=0)
                 if not self._is_present(*key):
-                    retained_items[item.domain].append(self.unknown[key])
+                    retained_items[item.domain].append(self._unknown[key])
         return [retained_item for items in retained_items.values() for retained_item in items[:MAX_ITEMS]]
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:

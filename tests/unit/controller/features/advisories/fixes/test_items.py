@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock, patch
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
 from controller.features.advisories.fixes.commands import Fix, FixCommands
+from controller.features.advisories.fixes.items import VulnerabilityItems
 from controller.features.advisories.fixes.selection import MAX_ITEMS
 from controller.features.alerts.announcements import Announcements
 from controller.features.attention.feed import AttentionFeed
@@ -257,13 +261,14 @@ async def test_restart_does_not_resolve_items(root: Controller, monkeypatch: pyt
     async def missing(*_: Any) -> bool:
         return False
 
-    with monkeypatch.context() as patch:
-        patch.setattr(LiveSboms, "_process", missing)
+    with monkeypatch.context() as context:
+        context.setattr(LiveSboms, "_process", missing)
         await root.start()
         assert count_resolved_alerts(root, announced) == 0
-        await wait_for_items(root, 0)
+        await wait_for_items(root, 1, "cannot determine")
         assert count_resolved_alerts(root, announced) == 0
-    assert [item.id for item in await wait_for_items(root, 1)] == [announced[0].id]
+    await root.clock.advance(seconds=10)
+    assert [item.id for item in await wait_for_items(root, 1, "1 node souverixctl")] == [announced[0].id]
     await report_sbom(root, "host", sbom_of("2"), 2)
     await wait_for_items(root, 0)
     assert count_resolved_alerts(root, announced) == 1
@@ -312,6 +317,106 @@ async def test_item_with_unknown_exposure_survives_a_restart_until_it_is_fixed(r
     assert (after.id, after.cause) == (before.id, before.cause)
     await report_running_version(root, "n1", "3")
     await wait_for_items(root, 0)
+
+
+@asynccontextmanager
+async def missed_by_items(root: Controller) -> AsyncIterator[None]:
+    """Stops the controller after the block, whose writes the items see only after the next start."""
+    await root.clock.advance(seconds=1)
+    with patch.object(VulnerabilityItems, "_refresh", AsyncMock()):
+        yield
+        await root.stop()
+
+
+async def test_item_stays_open_if_exposure_becomes_unknown_while_the_replica_is_stopped(root: Controller) -> None:
+    await declare_releases(root, "1", "3")
+    await declare_releases(root, "2", sbom=None)
+    for node, version in {"fixed": "1", "n1": "1", "never-affected": "2"}.items():
+        await report_running_version(root, node, version)
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    announced = await wait_for_items(root, 1, "on 2 nodes")
+    async with missed_by_items(root):
+        await report_running_version(root, "n1", "2")
+        await report_running_version(root, "fixed", "3")
+
+    await root.start()
+
+    await wait_for_items(root, 1, "on 1 node; cannot determine")
+    assert count_resolved_alerts(root, announced) == 0
+    await report_running_version(root, "n1", "3")
+    await wait_for_items(root, 0)
+    assert count_resolved_alerts(root, announced) == 1
+
+    async with missed_by_items(root):
+        await report_running_version(root, "n1", "2")
+    await root.start()
+    await wait_for_items(root, 0)
+
+
+async def test_unknown_items_beyond_the_limit_are_not_resolved(root: Controller) -> None:
+    await declare_releases(root, "2", sbom=None)
+    await declare_releases(root, "1", "3")
+    await report_running_version(root, "n1", "1")
+    await report_running_version(root, "n2", "3")
+    earlier = [lib_advisory(2000 + n, "introduced=0 fixed=2") for n in range(MAX_ITEMS)]
+    await import_advisories(root, *earlier)
+    await wait_for_items(root, MAX_ITEMS)
+    await report_running_version(root, "n1", "2")
+    await wait_for_items(root, MAX_ITEMS, "cannot determine")
+    await import_advisories(root, *earlier, lib_advisory(1001, "introduced=3 fixed=4"))
+    announced = await wait_for_items(root, MAX_ITEMS + 1)
+
+    await report_running_version(root, "n2", "2")
+
+    await wait_for_items(root, MAX_ITEMS)
+    assert count_resolved_alerts(root, announced) == 0
+    await create_exemption(root, 1001)
+    await wait_for_items(root, MAX_ITEMS, "CVE-2026-2000")
+
+
+async def test_item_with_unknown_exposure_returns_with_its_lost_feed(root: Controller) -> None:
+    await declare_releases(root, "1")
+    await declare_releases(root, "2", sbom=None)
+    await report_sbom(root, "host", complete_sbom("pkg:npm/left@1.0.0"))
+    await report_running_version(root, "n1", "1")
+    await import_advisories(root, advisory := lib_advisory(1001, "introduced=0 fixed=2"))
+    await wait_for_items(root, 1)
+    async with missed_by_items(root):
+        await report_running_version(root, "n1", "2")
+    for path in root.config.controller.data_dir.glob("advisories.sqlite*"):
+        path.unlink()
+    await root.start()
+    await import_advisories(root, osv_record("NPM-1", osv_affected("npm", "left", "introduced=0 fixed=2.0.0")))
+    await wait_for_items(root, 1, "NPM-1")
+
+    await import_advisories(root, advisory)
+
+    await wait_for_items(root, 2, "cannot determine")
+
+
+async def test_items_saved_by_release_0_1_0_are_imported_and_a_corrupt_store_is_replaced(root: Controller) -> None:
+    await declare_releases(root, "1")
+    await declare_releases(root, "2", sbom=None)
+    await report_running_version(root, "n1", "2")
+    await report_running_version(root, "n2", "1")
+    await import_advisories(root, lib_advisory(1001, "introduced=0 fixed=2"))
+    await wait_for_items(root, 1)
+    async with missed_by_items(root):
+        await report_running_version(root, "n2", "2")
+    data_dir = root.config.controller.data_dir
+    (data_dir / "vulnerability-items.sqlite").write_bytes(b"corrupt" * 1000)
+    (data_dir / "unknown-exposures.json").write_text(
+        '[{"domain": "global", "vulnerability": "CVE-2026-1001", "component": "web", "severity": "HIGH", "score": 0,'
+        ' "nodes": ["gone", "n1"], "versions": ["1"],'
+        ' "packages": [[[["pypi", "", "lib"], "1", "", "", "", false, "", ""], "2"]]}]'
+    )
+
+    for _ in range(2):
+        await root.start()
+        await wait_for_items(root, 1, "on 1 node; cannot determine")
+        await root.clock.advance(seconds=1)
+        assert not (data_dir / "unknown-exposures.json").exists()
+        await root.stop()
 
 
 async def test_switch_to_a_distribution_without_a_feed_does_not_resolve_an_item(root: Controller) -> None:
