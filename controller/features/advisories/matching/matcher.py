@@ -30,6 +30,7 @@ from controller.features.advisories.matching.postings import documents_with
 from controller.features.advisories.osv.builds import (
     Build,
     UncoveredBuild,
+    describe_leftover,
     describe_unlisted_kernel,
     find_uncovered_build,
     identify_build,
@@ -43,6 +44,7 @@ from controller.features.advisories.osv.evaluation import (
     covers_update_stream,
     evaluate,
     find_metadata_gap,
+    predates_release,
 )
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
@@ -84,6 +86,8 @@ class _AdvisoryResult(NamedTuple):
     stream_components: tuple[int, ...]
     #: The distribution releases for which the advisory lists the package.
     releases: tuple[str, ...]
+    #: The components that the advisory shows to be older than their system's release.
+    leftovers: tuple[int, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -113,6 +117,8 @@ class Matcher:
         #: Both dicts are keyed by component ID. Whether a feed covers an Ubuntu kernel depends on its advisories.
         self._foreign_builds: dict[int, UncoveredBuild] = {}
         self._ubuntu_kernels: dict[int, Build] = {}
+        #: The builds that any advisory shows to be left over from an upgrade, by package and component ID.
+        self._leftovers: dict[PackageKey, dict[int, UncoveredBuild]] = {}
         #: The advisories whose verdicts changed during the current update.
         self._touched_ids: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
@@ -131,7 +137,7 @@ class Matcher:
         if components:
             self._add_components(components)
         if components or self._touched_ids:
-            uncovered = self._foreign_builds | self._find_unlisted_kernels()
+            uncovered = self._update_leftovers() | self._foreign_builds | self._find_unlisted_kernels()
             self._matches = dataclasses.replace(self._matches, uncovered=uncovered)
         if self._touched_ids:
             self._rebuild_vulnerabilities()
@@ -169,10 +175,12 @@ class Matcher:
                 for candidate_id, candidate in to_evaluate.items()
                 if covers_update_stream(advisory, candidate)
             )
+        # Such a build is in the range of an entry for its system's release, so it has a verdict.
+        leftovers = tuple(id_ for id_ in verdicts if predates_release(advisory, to_evaluate[id_]))
         if previous_result is None:
             releases = tuple({entry.stream.release for entry in advisory.entries[key]})
             package.evaluated[advisory_id] = _AdvisoryResult(
-                advisory._replace(entries={}), verdicts, stream_components, releases
+                advisory._replace(entries={}), verdicts, stream_components, releases, leftovers
             )
             self._advisory_packages[advisory_id] = (*self._advisory_packages.get(advisory_id, ()), key)
             self._modified_ms.setdefault(advisory_id, advisory.modified_ms)
@@ -183,6 +191,7 @@ class Matcher:
                 {**previous_result.verdicts, **verdicts},
                 previous_result.stream_components + stream_components,
                 previous_result.releases,
+                previous_result.leftovers + leftovers,
             )
             self._touched_ids[key].add(advisory_id)
 
@@ -219,6 +228,16 @@ class Matcher:
             packages=frozenset(self._packages),
             unidentified={**old_unidentified, **merged_unidentified},
         )
+
+    def _update_leftovers(self) -> dict[int, UncoveredBuild]:
+        """Collects the leftovers of the packages whose verdicts changed, and returns all leftovers by component ID."""
+        for key in self._touched_ids:
+            package = self._packages[key]
+            if ids := {id_ for result in package.evaluated.values() for id_ in result.leftovers}:
+                self._leftovers[key] = {id_: describe_leftover(package.components[id_], key) for id_ in ids}
+            else:
+                self._leftovers.pop(key, None)
+        return {id_: build for builds in self._leftovers.values() for id_, build in builds.items()}
 
     def _find_unlisted_kernels(self) -> dict[int, UncoveredBuild]:
         """Returns the Ubuntu kernels whose source package no advisory lists for their release, by component ID."""
@@ -295,7 +314,7 @@ class Matcher:
         }
         for id_, key in sources:
             package = self._packages[key]
-            advisory, new_verdicts, stream_components, _ = package.evaluated[id_]
+            advisory, new_verdicts, stream_components, *_ = package.evaluated[id_]
             if covered_elsewhere := all_stream_components.difference(stream_components):
                 new_verdicts = _defer_to_own_stream(new_verdicts, covered_elsewhere)
             # If an advisory covers several CVEs, they are not aliases, and its summary is not specific to this CVE.

@@ -131,6 +131,13 @@ def is_ubuntu_kernel(component: SbomComponent, build: Build) -> bool:
     return build.key.ecosystem == "Ubuntu" and is_kernel_image(component)
 
 
+def describe_leftover(component: SbomComponent, key: PackageKey) -> UncoveredBuild:
+    """Describes a build of the package `key` that is older than its system's release."""
+    if is_kernel_image(component):
+        return UncoveredBuild(key._replace(name=_KERNEL_SOURCE), UncoveredReason.EARLIER_RELEASE, key.name)
+    return UncoveredBuild(key, UncoveredReason.EARLIER_RELEASE, key.name)
+
+
 def describe_unlisted_kernel(build: Build) -> UncoveredBuild:
     """Describes a kernel whose source package the feed does not list for its release."""
     key = build.key._replace(name=_KERNEL_SOURCE)

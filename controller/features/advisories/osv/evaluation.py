@@ -108,6 +108,25 @@ def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     )
 
 
+def predates_release(advisory: Advisory, component: SbomComponent) -> bool:
+    """Returns whether an advisory shows that an Ubuntu build is older than all of its release's builds.
+
+    An entry lists every version in its range that the release has published. A version in the range that is older than
+    all of them came from elsewhere: for example, openssl 1.1.1l remains after an upgrade from 21.10 to 22.04.
+    """
+    build = identify_build(component)
+    if build is None or build.key.ecosystem != "Ubuntu" or not build.release or build.release in build.version:
+        return False
+    entries = [
+        entry
+        for entry in advisory.entries.get(build.key, ())
+        if entry.stream.release == build.release and not entry.stream.is_separate and entry.versions
+    ]
+    return all(_is_older(build.version, listed) for entry in entries for listed in entry.versions) and any(
+        isinstance(_find_interval(entry, "deb", build.version), Interval) for entry in entries
+    )
+
+
 def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
     """Returns why a component's metadata is insufficient to rule out vulnerabilities, or None if it is sufficient."""
     if not (ecosystem := package_ecosystem(component.package)):
@@ -140,7 +159,8 @@ def _evaluate_as_leftover(advisory: Advisory, build: Build) -> MatchVerdict:
     """Returns an unknown verdict if an Ubuntu build may be an affected package from before a release upgrade.
 
     Most Ubuntu versions do not name their release. The evidence is an earlier release's entry that lists the version,
-    or whose fix is newer. A range without a fix is no evidence, because it contains the versions of all later releases.
+    or whose range contains it and has a newer fix or affected version. An open range alone is no evidence, because it
+    contains the versions of all later releases.
     """
     entries = advisory.entries.get(build.key, ())
     has_own_entry = any(entry.stream.release == build.release and not entry.stream.is_separate for entry in entries)
@@ -148,9 +168,18 @@ def _evaluate_as_leftover(advisory: Advisory, build: Build) -> MatchVerdict:
         if not "" < entry.stream.release < build.release:
             continue
         interval = None if has_own_entry or entry.stream.is_separate else _find_interval(entry, "deb", build.version)
-        if build.version in entry.versions or (isinstance(interval, Interval) and interval.fixed):
+        is_older = isinstance(interval, Interval) and (
+            interval.fixed or (entry.versions and _is_older(build.version, entry.versions[-1]))
+        )
+        if is_older or build.version in entry.versions:
             return MatchVerdict(MatchStatus.UNKNOWN, "", entry.severity, UnknownReason.EARLIER_RELEASE)
     return NOT_AFFECTED
+
+
+def _is_older(version: str, other: str) -> bool:
+    """Returns whether a Debian version sorts before another. False if either is invalid."""
+    key, other_key = get_version_key("deb", version), get_version_key("deb", other)
+    return key is not None and other_key is not None and bool(key < other_key)
 
 
 def _evaluate_entries(entries: Sequence[AffectedEntry], scheme: str, build: Build) -> list[MatchVerdict]:

@@ -370,6 +370,8 @@ async def test_search_reports_only_the_gaps_that_may_hide_the_vulnerability(root
     [
         pytest.param("1.1-1ubuntu2", "introduced=0", "UNKNOWN_VERSION", id="listed"),
         pytest.param("1.1-1ubuntu1", "introduced=0 fixed=1.1-1ubuntu3", "UNKNOWN_VERSION", id="older-than-the-fix"),
+        pytest.param("1.0-1", "introduced=0", "UNKNOWN_VERSION", id="older-than-an-affected-version"),
+        pytest.param("1.0-1", "introduced=1.1-1", UNAFFECTED, id="older-than-the-vulnerability"),
         pytest.param("2.0-0ubuntu0.21.10.1", "introduced=0", UNCOVERED, id="release-without-advisories"),
         pytest.param("3.0-0ubuntu0.22.04.1", "introduced=0", UNAFFECTED, id="current"),
     ],
@@ -385,3 +387,39 @@ async def test_leftover_from_an_ubuntu_upgrade_is_not_reported_as_unaffected(
     )
     await report_sbom(root, "edge", host("", package("libcedar", version, "cedar"), system="ubuntu 22.04"))
     assert await get_exposure(root, "CVE-2099-0001") == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [("1.1.1l-1ubuntu1", UNCOVERED), ("3.0.2-0ubuntu1", UNAFFECTED), ("3.0.2-0ubuntu1.1", UNAFFECTED)],
+)
+async def test_ubuntu_build_that_predates_its_release_is_unknown_for_advisories_that_omit_its_origin(
+    root: Controller, version: str, expected: str
+) -> None:
+    # The records are invented. The first version is from 21.10, which no record names.
+    versions = ["3.0.2-0ubuntu1", "3.0.2-0ubuntu1.1"]
+    old_branch_only = osv_record(
+        "CVE-2099-0001", osv_affected("Ubuntu:20.04:LTS", "cedar", "introduced=0 fixed=1.1.1f-1ubuntu2.1")
+    )
+    await import_advisories(
+        root,
+        old_branch_only,
+        osv_record("CVE-2099-0002", osv_affected("Ubuntu:22.04:LTS", "cedar", "introduced=0", versions=versions)),
+        osv_record(
+            "CVE-2099-0003",
+            osv_affected("Ubuntu:22.04:LTS", "cedar", f"introduced={versions[1]}", versions=versions[1:]),
+        ),
+    )
+    await report_sbom(root, "other", host("", package("libcedar", "3.0.2-0ubuntu2", "cedar"), system="ubuntu 22.04"))
+    assert not gaps_in(await list_vulnerabilities(root))
+    await report_sbom(root, "edge", host("", package("libcedar", version, "cedar"), system="ubuntu 22.04"))
+
+    assert await get_exposure(root, "CVE-2099-0001") == expected
+    assert await get_exposure(root, "CVE-2099-0002") == AFFECTED
+    gaps = {"the Ubuntu feed does not cover builds for an earlier release: cedar": 1} if expected == UNCOVERED else {}
+    assert gaps_in(await list_vulnerabilities(root)) == gaps
+
+    birch = osv_affected("Ubuntu:22.04:LTS", "birch", "introduced=0")
+    corrected = osv_record("CVE-2099-0002", birch, modified="2026-12-01T00:00:00Z")
+    await import_advisories(root, old_branch_only, corrected)
+    assert not gaps_in(await list_vulnerabilities(root))
