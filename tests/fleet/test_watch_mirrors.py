@@ -49,6 +49,7 @@ class Mirror:
         self._list.MergeFrom(REQUESTS[kind][1])
         self._stream: Any = None
         self.resources: dict[str, Any] = {}
+        self.restart_count = 0
 
     def catch_up(self, time_ms: int) -> None:
         """Applies the watch until a bookmark says that it is complete as of a Unix time."""
@@ -65,6 +66,7 @@ class Mirror:
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.OUT_OF_RANGE:
                 self._watch.resume_token, self.resources = "", {}
+                self.restart_count += 1
             elif error.code() is not grpc.StatusCode.UNAVAILABLE:
                 raise
         self.disconnect()
@@ -222,6 +224,11 @@ def test_policy_mirror_follows_inheritance_through_node_tags(fleet: Fleet) -> No
     resuming.catch_up(wall_clock_ms())
     for mirror in (connected, resuming):
         assert_mirrored(fleet, mirror, "domains/global/policies/lab")
+
+    resuming.disconnect()
+    assert_mirrored(fleet, resuming, "domains/global/policies/lab")
+    assert resuming.restart_count == 0
+    resuming.disconnect()
 
     root.ctl("delete node n1")
     for mirror in (connected, resuming):

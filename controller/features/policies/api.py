@@ -29,6 +29,7 @@ from controller.features.policies.vulnerabilities import (
     downstream_severity_warnings,
     severity_rejections,
 )
+from controller.features.policies.watch_tokens import add_policy_digest, digest_policy_names, split_policy_digest
 from controller.features.rollouts.groups import group_warnings
 from controller.features.rollouts.plan import (
     coverage_warnings,
@@ -63,7 +64,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.request_fields import check_enums
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import DomainScope
-from controller.rpc.watches import to_watch_response
+from controller.rpc.watches import build_token_expired_error, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
 from federation.events.identifiers import Key
@@ -133,7 +134,14 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Yields the policies that the caller may read or inherits, then every change."""
         await self._prepare_inheritance(caller, request.domain)
         scope = DomainScope(self._replica, request, include_deleted=bool(request.resume_token))
-        sent_names: set[str] = set()
+        token, tagged_digest = split_policy_digest(request.resume_token)
+        tagged_names: set[str] = set()
+        if tagged_digest:
+            candidates = iter_in_slices(self.candidates(request, scope))
+            tagged_names = {name async for name in candidates if self._inherits_through_tags(caller, name)}
+            if digest_policy_names(tagged_names) != tagged_digest:
+                raise build_token_expired_error("the policies that you inherit have changed")
+        sent_names = set(tagged_names)
         polled_offset = 0
 
         async def find_inheritance_changes() -> list[str]:
@@ -147,7 +155,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
         depends_on_tags = request.domain and not self._is_viewer(caller, request.domain)
         watch = self.create_watch(request, caller, find_inheritance_changes if depends_on_tags else None)
-        async with aclosing(watch.events(request.resume_token)) as events:
+        async with aclosing(watch.events(token)) as events:
             async for event in events:
                 if event.resource is not None:
                     sent_names.add(event.item)
@@ -155,15 +163,29 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
                     sent_names.remove(event.item)
                 elif event.item and not self._may_know_name(caller, event.item):
                     continue  # A change to a hidden policy appears as a deletion, which would reveal its name.
-                yield to_watch_response(event, policy_pb2.WatchPoliciesResponse)
+                is_tagged = event.resource is not None and self._depends_on_tags(caller, event.resource)
+                if is_tagged != (event.item in tagged_names):
+                    tagged_names ^= {event.item}
+                    tagged_digest = digest_policy_names(tagged_names)
+                reply = to_watch_response(event, policy_pb2.WatchPoliciesResponse)
+                reply.resume_token = add_policy_digest(event.token, tagged_digest)
+                yield reply
 
     def _is_inheritance_outdated(self, caller: Caller, name: str, sent_names: Collection[str]) -> bool:
         """Returns whether node tags reveal a policy that a watch has not sent, or hide a policy that it has sent."""
+        is_inherited_now = self._inherits_through_tags(caller, name)
+        return is_inherited_now is not None and is_inherited_now != (name in sent_names)
+
+    def _inherits_through_tags(self, caller: Caller, name: str) -> bool | None:
+        """Returns whether node tags reveal a policy to the caller, or None if they do not decide its visibility."""
         _, domain, subject = name.split("/", 2)
         policy = self.kind.read(self._state, domain, subject)
-        if policy is None or not policy.spec.tags or self._is_viewer(caller, domain):
-            return False
-        return self._inherits(caller, domain, policy.spec) != (name in sent_names)
+        if policy is None or not self._depends_on_tags(caller, policy):
+            return None
+        return self._inherits(caller, domain, policy.spec)
+
+    def _depends_on_tags(self, caller: Caller, policy: policy_pb2.Policy) -> bool:
+        return bool(policy.spec.tags) and not self._is_viewer(caller, policy.domain)
 
     async def list_policy_revisions(self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
