@@ -89,6 +89,9 @@ _NOTHING_KNOWN: Final = (
     TrustConcern.NOT_ATTESTED.bit | TrustConcern.NOT_REPORTED.bit | TrustConcern.HARDWARE_UNKNOWN.bit
 )
 
+#: The concerns that a node can acquire by age alone. Only a write or a controller's return clears them.
+AGE_CONCERNS: Final = TrustConcern.ATTESTATION_OLD.bit | TrustConcern.ATTESTATION_INVALID.bit | TrustConcern.UNHEARD.bit
+
 _HARDWARE_CONCERNS: Final = {
     supply_chain_pb2.HARDWARE_STATE_DIFFERENT: TrustConcern.HARDWARE_MISMATCH.bit,
     supply_chain_pb2.HARDWARE_STATE_UNKNOWN: TrustConcern.HARDWARE_UNKNOWN.bit,
@@ -228,6 +231,21 @@ class ConcernEvaluator:
             | TrustConcern.NOT_CURRENT.bit * (has_reported & (known_until_ms < now_ms))
             | TrustConcern.UNHEARD.bit * (has_reported & (known_until_ms < now_ms - UNHEARD_AFTER_MS))
         )
+
+
+def has_aged(start_ms: int, end_ms: int, old_ms: Any, attested_until_ms: Any, known_until_ms: Any) -> Any:
+    """Returns whether `add_age_concerns`, given the last three arguments, can differ between two times."""
+    earlier_ms, later_ms = sorted((start_ms, end_ms))
+
+    def is_between(time_ms: Any, delay_ms: int = 0) -> Any:
+        return (earlier_ms - delay_ms <= time_ms) & (time_ms <= later_ms - delay_ms)
+
+    return (
+        is_between(old_ms)
+        | is_between(attested_until_ms)
+        | is_between(known_until_ms)
+        | is_between(known_until_ms, UNHEARD_AFTER_MS)
+    )
 
 
 def compute_trust_score(concern_bits: int) -> float:

@@ -25,7 +25,7 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.change_rules import can_delay_changes, get_inherited_constraints
 from controller.fleet.drift_waivers import COMPONENTS_FIELD, MEASURED_FIELD, POLICY_FIELD
 from controller.fleet.revisions.history import PolicyHistory, histories_on_path
-from controller.fleet.state_view import Bodies
+from controller.fleet.state_view import Bodies, exists
 from controller.fleet.supply.config_files import describe_file_drift, get_node_labels
 from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
@@ -264,6 +264,10 @@ class DomainInputsCache:
         self.now_ms = 0
         #: The times at which the same artifact verdicts are expired as at `now_ms`.
         self._valid_times_ms = range(sys.maxsize)
+        #: Incremented whenever the time passes the expiry of a verdict.
+        self.expiry_count = 0
+        #: The domains in `_releases` that have an artifact with an expired verdict.
+        self._with_expired_verdicts: set[str] = set()
 
     def set_time(self, now_ms: int) -> bool:
         """Sets the time at which artifact verdicts are evaluated. Returns whether that may have changed any inputs."""
@@ -271,6 +275,7 @@ class DomainInputsCache:
         if now_ms in self._valid_times_ms:
             return False
         self._valid_times_ms = range(sys.maxsize)
+        self.expiry_count += 1
         self.invalidate()
         return True
 
@@ -279,6 +284,7 @@ class DomainInputsCache:
         self._by_domain.clear()
         self._limits.clear()
         self._releases.clear()
+        self._with_expired_verdicts.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
 
@@ -313,6 +319,11 @@ class DomainInputsCache:
             timestamp_caps = self._timestamp_caps.get(domain, b"")
             domain_inputs = self._by_domain[domain] = DomainInputs(policies_digest, timestamp_caps)
         return domain_inputs
+
+    def has_expired_verdict(self, domain: str) -> bool:
+        """Returns whether an artifact of a domain or its ancestors has a verdict that expired and was not renewed."""
+        path = self._state.authority.get_path(domain) or (domain,)
+        return any(self._digest_releases(owner) and owner in self._with_expired_verdicts for owner in path)
 
     def get_limits(self, domain: str) -> DomainLimits:
         """Returns the value limits that may apply to a domain's nodes."""
@@ -370,6 +381,8 @@ class DomainInputsCache:
                 self._valid_times_ms = range(times_ms.start, min(times_ms.stop, expiry_ms))
             else:
                 self._valid_times_ms = range(max(times_ms.start, expiry_ms), times_ms.stop)
+                if exists(self._state, domain, subject):
+                    self._with_expired_verdicts.add(domain)
                 yield subject.encode()
 
     def _read_timestamp_caps(self) -> dict[str, bytes]:

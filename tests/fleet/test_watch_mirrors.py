@@ -32,7 +32,6 @@ def clear_read_time_fields(resource: Any) -> Any:
             (resource, "as_of_time connectivity"),
             (resource.actual_state.runtime, "last_heartbeat_time uptime"),
             (resource.drift, "last_evaluated_time last_sync_time stale_by"),
-            (resource.trust, "trust_score reasons"),
         ):
             for field in fields.split():
                 message.ClearField(field)

@@ -5,6 +5,7 @@ See `writes`, `batches` and `lifecycle` for node writes, and `history` for a nod
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -34,7 +35,7 @@ from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import StateView, find_node_placement, set_duration, set_time
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
-from controller.fleet.trust_score import build_trust_message, fill_trust
+from controller.fleet.trust_score import AGE_CONCERNS, build_trust_message, fill_trust, has_aged
 from controller.fleet.twin.compliance import Compliance
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
 from controller.fleet.twin.connectivity import explain_unknown, get_reported_until_ms, synced_ms
@@ -49,7 +50,7 @@ from controller.fleet.twin.supply_chain import fill_artifacts
 from controller.fleet.twin.updates import fill_last_known_good, fill_update_history
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, Rows
-from controller.readmodel.drift_cache import UNKNOWN_FIELDS
+from controller.readmodel.drift_cache import UNCACHEABLE, UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
@@ -90,6 +91,12 @@ _TRUST_COLLECTIONS = ("artifacts", "releases", "revocations", ENTRIES, MANUFACTU
 
 #: The collections from which a node's drift, target versions, authority and key storage are computed.
 _INPUT_COLLECTIONS = (*HISTORY_COLLECTIONS, EXCEPTIONS, "domains", *_TRUST_COLLECTIONS)
+
+#: The columns that `has_aged` takes.
+_TRUST_TIME_COLUMNS = ("attestation_old_ms", "attested_until_ms", "unchanged_until_ms")
+
+#: Number of rows whose times a watch checks before yielding to the event loop, which takes less than a millisecond.
+_ROWS_PER_SLICE = 32_768
 
 
 class NodeReads(ServicePart):
@@ -457,7 +464,12 @@ class _NodeView:
         self._prepared: dict[str, node_pb2.Node | None] = {}
         #: The trust concerns with which this watch last evaluated each row of the read model.
         self._concerns: Column = np.zeros(0, np.int64)
+        #: The time and the verdict expiries up to which changes of the trust concerns have been found.
+        self._polled_ms = get_current_freshness(replica).now_ms
+        self._expiry_count = replica.nodes.domain_inputs.expiry_count
         self._store_concerns(*self._compute_concerns())
+        #: For a resumed watch, the rows whose trust score may have changed by age. The token does not record a time.
+        self._aged_rows = np.flatnonzero(self._concerns & AGE_CONCERNS) if resumes else np.empty(0, np.int64)
 
     def items(self) -> Iterable[str]:
         """Returns the nodes that may match, unsorted and possibly repeated. For a resumed watch, these are all current
@@ -520,21 +532,47 @@ class _NodeView:
         return changed_rows
 
     async def poll(self) -> Iterator[str]:
-        """Returns the nodes of the domains whose reachability or acknowledgement of value limits has changed."""
+        """Returns the nodes whose trust concerns time has changed, and the nodes of the domains whose reachability or
+        acknowledgement of value limits has changed.
+        """
         freshness = get_current_freshness(self._replica)
         async for domain in iter_in_slices(self._query.domains()):
             self._reachability.observe([domain], freshness)
-        return chain.from_iterable(map(self._iter_nodes, self._reachability.take_changed()))
+        aged_nodes = await self._find_aged_nodes(freshness)
+        return chain(aged_nodes, chain.from_iterable(map(self._iter_nodes, self._reachability.take_changed())))
+
+    async def _find_aged_nodes(self, freshness: Freshness) -> Iterator[str]:
+        """Returns the nodes whose trust concerns have changed with time since the last call."""
+        nodes, domains = self._replica.nodes, self._query.domains()
+        since_ms, self._polled_ms = self._polled_ms, freshness.now_ms
+        has_verdict_expired = self._expiry_count != nodes.domain_inputs.expiry_count
+        self._expiry_count = nodes.domain_inputs.expiry_count
+        unreachable_since_ms, changed = freshness.unreachable_domains(domains), []
+        for start in range(0, len(nodes.columns), _ROWS_PER_SLICE):
+            if start:
+                await asyncio.sleep(0)
+            snapshot = Snapshot(nodes.columns, freshness.now_ms, unreachable_since_ms)
+            part = slice(start, start + _ROWS_PER_SLICE)
+            times_ms = (snapshot.column(name, part) for name in _TRUST_TIME_COLUMNS)
+            rows = start + np.flatnonzero(has_aged(since_ms, freshness.now_ms, *times_ms) | has_verdict_expired)
+            if len(rows) and len(rows := rows[nodes.columns.in_domains(set(domains), rows)]):
+                changed.append(self._store_concerns(rows, snapshot.trust_concerns(rows)))
+        return chain.from_iterable(map(nodes.columns.subjects, changed))
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
-        """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`."""
+        """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`.
+
+        The result includes the nodes whose trust score or drift may have changed by age or through an expired verdict.
+        """
         domains = self._list_watched_domains(
             key.domain
             for key in keys
             if not key.subject.startswith("domains/")
             or key.aspect in (AUTHORITY, DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
         )
-        return chain.from_iterable(map(self._iter_nodes, domains))
+        nodes = self._replica.nodes
+        domains = sorted({*domains, *filter(nodes.domain_inputs.has_expired_verdict, self._query.domains())})
+        return chain(nodes.columns.subjects(self._aged_rows), chain.from_iterable(map(self._iter_nodes, domains)))
 
     def _list_watched_domains(self, roots: Iterable[str]) -> list[str]:
         domains = {domain for root in set(roots) for domain in self._state.authority.list_subtree(root)}
@@ -555,17 +593,23 @@ class _NodeView:
 
     def _may_have_drifted_over_time(self, domain: str, item: str) -> bool:
         """Returns whether a node's drift may stem from an expired waiver or a date limit, which cause no write."""
-        if (has_limits := self._drifting_nodes.get(item)) is None:
+        if (may_violate_limit := self._timed_drift_candidates.get(item)) is None:
             return False
-        return has_limits or DRIFT_WAIVER in self._state.table.peek(domain, item)
+        return may_violate_limit or DRIFT_WAIVER in self._state.table.peek(domain, item)
 
     @cached_property
-    def _drifting_nodes(self) -> dict[str, bool]:
-        """Whether each node that was drifting when the watch resumed has value limits, by subject."""
+    def _timed_drift_candidates(self) -> dict[str, bool]:
+        """The nodes that had differences and a waiver or date limit when the watch resumed, by subject.
+
+        The value is True for a drifting node with value limits.
+        """
         columns = self._replica.nodes.columns
-        is_drifting = columns.column("drift_state") == DRIFT_STATE_DRIFTING
-        rows = np.flatnonzero(is_drifting & columns.in_domains(set(self._query.domains())))
-        return dict(zip(columns.subjects(rows), columns.column("has_limits", rows).tolist(), strict=True))
+        has_differences = (columns.column("drift_objects") > 0) | (columns.column("drift_waived") > 0)
+        rows = np.flatnonzero(has_differences & columns.in_domains(set(self._query.domains())))
+        rows = rows[columns.column("inputs", rows) == UNCACHEABLE]
+        is_drifting = columns.column("drift_state", rows) == DRIFT_STATE_DRIFTING
+        may_violate_limit = is_drifting & columns.column("has_limits", rows)
+        return dict(zip(columns.subjects(rows), may_violate_limit.tolist(), strict=True))
 
     def prepare(self, items: Sequence[str]) -> None:
         """Builds the nodes that are about to be shown. The read model is much faster for a batch than node by node."""

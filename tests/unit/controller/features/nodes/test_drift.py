@@ -14,6 +14,7 @@ from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.support.builders.components import app, running_app
 from tests.support.clock import Clock
+from tests.unit.controller.features.nodes.watch_steps import catch_up
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 
@@ -172,6 +173,27 @@ async def test_resumed_watch_reports_a_waiver_that_expired_meanwhile(root_with_d
 
     states, _ = await watch(token)
     assert states == {"old": DRIFTING}
+
+
+async def test_resumed_watch_reports_a_node_that_an_expired_waiver_left_out_of_date(root: Controller) -> None:
+    await create_node(root, "waiting")
+    await report(root, "waiting", components=running_app("1.0"))
+    spec = policy_pb2.PolicySpec(components={"app": {"target_version": "2.0"}}, strategy={"max_unavailable": 1})
+    await root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="app", spec=spec))
+    for field in ("components.app", "policy_version"):
+        await root.stub.WaiveDrift(
+            node_pb2.WaiveDriftRequest(
+                name="nodes/waiting", field=field, any_value=True, reason="r", expire_time=soon(20)
+            )
+        )
+    await root.clock.advance(seconds=10)
+    (before,), token = await catch_up(root)
+    assert before.drift.waived_objects
+
+    await root.clock.advance(seconds=20)
+
+    (after,), _ = await catch_up(root, token)
+    assert (after.drift.state, after.drift.waived_objects) == (drift_pb2.DRIFT_STATE_OUT_OF_DATE, 0)
 
 
 async def test_waiver_supports_retries_and_validate_only(root_with_drift: Controller) -> None:

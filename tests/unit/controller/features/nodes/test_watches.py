@@ -3,17 +3,27 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import grpc
 import pytest
 
 from controller.app import FEATURES
 from controller.eventlog.errors import LogUnavailable
+from controller.features.supply.verifier import ArtifactVerifier
+from controller.fleet.state_view import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
-from souverix.v1 import audit_pb2, domain_pb2, node_pb2, reads_pb2
+from federation.events import aspects
+from souverix.v1 import artifact_pb2, audit_pb2, domain_pb2, node_pb2, reads_pb2
 from tests.unit.controller import agent_controllers
 from tests.unit.controller.agent_controllers import ControllerDirectory
+from tests.unit.controller.features.advisories.fixes.vulnerable_releases import (
+    FACTORY,
+    declare_releases,
+    report_running_version,
+)
+from tests.unit.controller.features.nodes.watch_steps import catch_up
+from tests.unit.controller.features.supply.artifact_steps import verify_controller
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import expect_rpc_error
 from tools.lab.waiting import DEADLINE_S
@@ -155,6 +165,62 @@ async def test_changes_outside_the_read_mask_are_omitted(root: Controller) -> No
     stream.cancel()
 
     assert list(step.changed.spec.tags) == ["x"]
+
+
+async def write_node_record(root: Controller, aspect: Any, **fields: Any) -> None:
+    await root.submit(lambda p: p.write("global", "nodes/a", aspect, aspect.message(**fields), principal="node:a"))
+
+
+async def assert_concern_appears(root: Controller, concern: str) -> None:
+    """Asserts that a connected and a resumed watch report a concern for node "a", and only that node, within 30 s."""
+    await root.clock.advance(seconds=2)
+    nodes, token = await catch_up(root)
+    assert concern not in str(nodes[0].trust)
+    stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest(read_mask={"paths": ["id", "trust"]}))
+    await until_bookmark(stream)
+
+    steps = [step for _ in range(4) for step in (await until_bookmark(stream))[0]]
+    stream.cancel()
+    resumed, _ = await catch_up(root, token)
+
+    for changed in ([step.changed for step in steps], resumed):
+        assert [(node.id, concern in str(node.trust)) for node in changed] == [("a", True)]
+
+
+async def test_watches_report_an_ageing_attestation(root: Controller) -> None:
+    await create(root, "a")
+    await create(root, "b")
+    await write_node_record(
+        root,
+        aspects.ATTESTATION,
+        state="INTEGRITY_STATE_VERIFIED",
+        last_verified_time=timestamp(wall_clock_ms() - 280_000),
+        expire_time=timestamp(wall_clock_ms() + 120_000),
+    )
+    await assert_concern_appears(root, "ATTESTATION_OLD")
+
+
+async def test_watches_report_a_node_that_has_been_silent_for_too_long(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.fleet.trust_score.UNHEARD_AFTER_MS", 20_000)
+    await create(root, "a")
+    await write_node_record(root, aspects.ACTUAL_STATE)
+    await assert_concern_appears(root, "UNHEARD")
+
+
+async def test_watches_report_a_release_whose_verdict_expires(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signer = artifact_pb2.TrustedSigner(expire_time=timestamp(wall_clock_ms() + 20_000))
+    signer.MergeFrom(FACTORY)
+    await verify_controller(root, signer)
+    await declare_releases(root, "1")
+    await report_running_version(root, "a", "1")
+    await root.clock.advance(seconds=1)
+    # The verdict is not renewed, as at a site that is disconnected from the release's domain.
+    monkeypatch.setattr(ArtifactVerifier, "reconcile", AsyncMock(return_value=None))
+    await assert_concern_appears(root, "SOFTWARE_UNVERIFIED")
 
 
 async def test_bookmarks_of_a_standby_stop_advancing_without_its_log(
