@@ -131,7 +131,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         return policy_pb2.GetPolicyResponse(policy=await self._get_visible(request.name, caller))
 
     async def watch(self, request: Any, caller: Caller) -> AsyncGenerator[Any, None]:
-        """Yields the policies that the caller may read or inherits, then every change."""
+        """Yields the policies that the caller may read or inherits, then every change.
+
+        Raises `InvalidWrite` or `NotFound` for an invalid request, and `ServiceError` if the resume token has expired.
+        """
         await self._prepare_inheritance(caller, request.domain)
         scope = DomainScope(self._replica, request, include_deleted=bool(request.resume_token))
         token, tagged_digest = split_policy_digest(request.resume_token)
