@@ -59,6 +59,17 @@ def get_latest_record(state_view: StateView, domain: str) -> records_pb2.LogRoll
     return newest_record
 
 
+def list_unfinished_records(state_view: StateView, domain: str) -> list[records_pb2.LogRolledBack]:
+    """Returns the restore records of a domain's controller that are newer than its last finished recovery.
+
+    There are several if a restore has lost the record of an earlier restore.
+    """
+    authority = get_authority_table(state_view).records.get(domain)
+    records = list(_iter_records(state_view, domain, authority.controller)) if authority else []
+    finished_incarnation = max((record.incarnation for record in records if record.HasField("end_time")), default="")
+    return [record for record in records if record.incarnation > finished_incarnation]
+
+
 def has_recent_restore(state_view: StateView, domain: str, now_ms: int) -> bool:
     """Returns whether a domain's controller was restored so recently that it reports the writes of revoked users."""
     restore = get_latest_record(state_view, domain)

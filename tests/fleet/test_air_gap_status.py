@@ -264,6 +264,37 @@ def test_changes_are_unknown_after_a_restore(fleet: Fleet, island: Controller) -
     assert "No changes waiting, " in headline(root)
 
 
+@pytest.mark.parametrize("restores", [1, 2])
+def test_a_restored_site_confirms_no_node_until_it_has_recovered(fleet: Fleet, restores: int) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    island = add_site(fleet, region)
+    backup, lost_node = island.back_up(), fleet.add_node("pump-2", island)
+    island.send_bundle(region)
+    confirmed_s = time.time()
+    lost_node.stop()
+    skip_days(fleet, 1)
+
+    for _ in range(restores):
+        island.restore(backup)
+        fleet.advance(seconds=5)
+        island.send_bundle(region)
+    region.restart()
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+    for controller in (root, region):
+        assert confirmed_s - 60 < controller.node("pump-2").as_of_time.seconds <= confirmed_s
+        assert "Last data written 24h ago: 2 of 2 nodes healthy" in headline(controller)
+
+    region.send_bundle(island)
+    fleet.advance(seconds=30)
+    island.send_bundle(region)
+    fleet.advance(seconds=3)
+
+    for controller in (root, region):
+        assert controller.node("pump-2").as_of_time.seconds > time.time() - 60
+        assert "1 of 2 nodes healthy" in headline(controller)
+
+
 def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     root, island, telemetry = fleet.root, fleet.add_controller("island"), RecordingTelemetry()
     root.ctl("set authority island --sync manual")

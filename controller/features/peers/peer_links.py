@@ -15,9 +15,10 @@ from functools import partial
 from controller.features.peers.leaders import find_recorded_leader, find_session_leader, record_leaders
 from controller.fleet.connectivity.peer_links import NextSync, PeerChange, PeerContact, PeerLinks, PeerLinkState
 from controller.fleet.connectivity.spectrum import Thresholds
+from controller.fleet.log_rollback import list_unfinished_records
 from controller.fleet.skew.builds import is_unpublished, publish_build, read_build
 from controller.fleet.state_view import timestamp
-from controller.fleet.twin.hops import Hop, get_link_key
+from controller.fleet.twin.hops import Hop, get_link_key, is_manual
 from controller.fleet.twin.progress import find_last_write_ms
 from controller.replica.children import get_child_controllers
 from controller.replica.journal import Journal
@@ -184,7 +185,10 @@ class PeerLinkRecorder:
         """Loads a link's recorded state, using the write time of the peer's last event as the last contact."""
         state = self._replica.state
         link = get_link_key(hop).read(state)
-        last_contact_ms = find_last_write_ms(state, hop.far, wall_clock_ms())
+        # Upstream controllers use the last contact as the as-of time of a child's data.
+        is_air_gapped_child = is_manual(state.authority, hop) and hop.domain != self._replica.identity.domain
+        restores = list_unfinished_records(state, hop.domain) if is_air_gapped_child else ()
+        last_contact_ms = find_last_write_ms(state, hop.far, wall_clock_ms(), before_restores=restores)
         # An earlier incarnation's link is confirmed anew, which also tells the peers that this incarnation is running.
         is_new = link is None or self._loaded_records[hop.far] is not None
         recorded_state = PeerLinkState.NEW if is_new else PeerLinkState.UP

@@ -35,6 +35,7 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
 from controller.fleet.connectivity.schedule import LATEST_MS, Schedule, grace_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
+from controller.fleet.log_rollback import list_unfinished_records
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
@@ -545,7 +546,7 @@ class Freshness:
 
     def _build_air_gap(self, hop: Hop, last_sync_ms: int, allowance_ms: float) -> AirGap:
         history, is_by_bundle = self._get_bundle_history(hop.far), False
-        if history is not None and history.HasField("import_time"):
+        if history is not None and history.HasField("import_time") and not self._list_unfinished_restores(hop.far):
             import_ms = history.import_time.ToMilliseconds()
             is_by_bundle = import_ms + PROPAGATION_DELAY_S * 1000 >= last_sync_ms
             last_sync_ms = max(last_sync_ms, self.get_last_bundle_ms(hop.far))
@@ -653,9 +654,19 @@ class Freshness:
         domain = state.authority.find_domain_served_by(controller) or ""
         # A bundle has all lanes in log order.
         if any(is_manual(state.authority, hop) for hop in self._hops_to(domain)):
-            return cap_at_report_stall(state, domain, find_last_write_ms(state, controller, self.now_ms))
+            restores = self._list_unfinished_restores(controller)
+            write_ms = find_last_write_ms(state, controller, self.now_ms, before_restores=restores)
+            return cap_at_report_stall(state, domain, write_ms)
         write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
         return write_ms or find_last_write_ms(state, controller, self.now_ms)
+
+    def _list_unfinished_restores(self, controller: str) -> Sequence[records_pb2.LogRolledBack]:
+        """Returns the restores from which a downstream controller has not recovered. Empty for other controllers."""
+        tree = self._state.authority
+        domain = tree.find_domain_served_by(controller)
+        if not domain or not tree.is_within(domain, self.own_domain):
+            return ()
+        return list_unfinished_records(self._historical_state or self._state, domain)
 
     def _get_last_report_ms(self, controller: str) -> int:
         """Like `_get_last_write_ms`, for a controller whose other events may keep arriving without its reports."""

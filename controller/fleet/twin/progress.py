@@ -5,25 +5,35 @@ week in a bundle, or in the backlog of another link. The arrival time only caps 
 
 An incarnation that has written only audit events does not confirm the records of earlier incarnations. For example, a
 rebuilt air-gapped controller audits requests before its first import, when it knows none of its domain's nodes.
+
+Neither does a restored air-gapped controller, until its recovery has ended. Its backup lacks the latest node records,
+so it cannot correct them before a bundle from its parent has returned them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
 from federation.events.aspects import REPORT_STALL
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.incarnations import is_restored
 from federation.state.state import FederationState
-from souverix.internal.v1.records_pb2 import ReportStall
+from souverix.internal.v1.records_pb2 import LogRolledBack, ReportStall
 
 
 def find_last_write_ms(
-    state: FederationState, controller: str, now_ms: int, lanes: Container[Lane] = frozenset(Lane)
+    state: FederationState,
+    controller: str,
+    now_ms: int,
+    lanes: Container[Lane] = frozenset(Lane),
+    *,
+    before_restores: Sequence[LogRolledBack] = (),
 ) -> int:
     """Returns when a controller wrote its newest applied event in `lanes`, or 0 if there is none.
 
-    Events that arrived after `now_ms` are ignored. Times are in milliseconds since the epoch.
+    Events that arrived after `now_ms` are ignored. So are the events written since any of `before_restores`, unless
+    there are no others. Times are in milliseconds since the epoch.
     """
     last_write_ms: dict[StreamId, int] = {}
     for stream in state.stream_directory.list_written_by(controller):
@@ -39,11 +49,27 @@ def find_last_write_ms(
             hlc_timestamp = index.clamp_timestamp(run, state.streams[stream].partial_batch_timestamp)
         if sequence and (write_ms := hlc_to_ms(hlc_timestamp)):
             last_write_ms[stream] = min(write_ms, index.commit_time_ms(sequence) or 0)
+    if before_restores:
+        last_write_ms = _exclude_restored(last_write_ms, before_restores) or last_write_ms
     origins = {stream.origin for stream in last_write_ms if stream.lane is not Lane.AUDIT}
     return max(
         (time_ms for stream, time_ms in last_write_ms.items() if stream.origin in origins),
         default=max(last_write_ms.values(), default=0),
     )
+
+
+def _exclude_restored(last_write_ms: dict[StreamId, int], restores: Sequence[LogRolledBack]) -> dict[StreamId, int]:
+    """Returns `last_write_ms` without the incarnations of `restores` and later ones."""
+    first_incarnation = min(restore.incarnation for restore in restores)
+    # A record replaces those of earlier restores and repairs in the same recovery, and keeps only their start time.
+    start_ms = min(restore.start_time.ToMilliseconds() for restore in restores)
+    excluded_origins = {
+        stream.origin
+        for stream, time_ms in last_write_ms.items()
+        if stream.origin.incarnation >= first_incarnation
+        or (is_restored(stream.origin.incarnation) and time_ms >= start_ms)
+    }
+    return {stream: time_ms for stream, time_ms in last_write_ms.items() if stream.origin not in excluded_origins}
 
 
 def get_report_stall_key(domain: str) -> Key[ReportStall]:
