@@ -178,6 +178,17 @@ class Dialer:
         usable_hint = leader_hint if is_usable else ""
         return self._history.record_rejection(route, usable_hint, self._routes)
 
+    def list_other_routes(self, route: Route) -> list[Route]:
+        """Returns the routes known from the last connection race that probably lead to other servers than `route`."""
+        routes_by_target = {
+            other.target: other
+            for other in self._routes
+            if other.target != route.target
+            and bool(other.proxy) == bool(route.proxy)
+            and (other.address != route.address or other.transport == route.transport)
+        }
+        return list(routes_by_target.values())
+
     def record_disconnect(self, route: Route) -> None:
         """Records that an established link has closed. The next connection starts a new round."""
         self._history.record_disconnect(route)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 import pytest
@@ -9,7 +10,9 @@ import pytest
 from federation.sync.backoff import Backoff
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
+from tests.fleet.runtime import Host
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tests.support.fakes.memory_channel import Context, MemoryLink
 
 
 def test_a_single_replica_is_up_and_tolerates_no_failure(fleet: Fleet) -> None:
@@ -42,3 +45,54 @@ def test_a_child_that_reaches_a_standby_tries_the_leader_without_backoff(
         fleet.advance(seconds=5)
 
         assert "sip" in zone.ctl("get policies").out
+
+
+class StalledReplica(MemoryLink):
+    """Completes TLS handshakes, but never answers a stream. Unless it is hung, it still answers health checks."""
+
+    def __init__(self, target: str, *, is_hung: bool) -> None:
+        super().__init__(target)
+        self._is_hung = is_hung
+        self.streams: list[Context] = []
+
+    def begin(self, method: str, context: Context) -> None:
+        if method.endswith("/Connect"):
+            self.streams.append(context)
+        elif not self._is_hung:
+            super().begin(method, context)
+            return
+        context.task = asyncio.create_task(asyncio.sleep(3600))
+
+
+def restart_with_controllers(host: Host, *addresses: str) -> None:
+    host.stop()
+    host.configure({"controllers": list(addresses)})
+    host.start()
+
+
+@pytest.mark.parametrize("is_relayed", [False, True], ids=["agent", "relay"])
+def test_a_handshake_with_a_hung_leader_ends_when_another_replica_leads(fleet: Fleet, is_relayed: bool) -> None:
+    relay = fleet.add_relay("relay") if is_relayed else None
+    node, hung = fleet.add_node("edge", relay=relay), StalledReplica(fleet.root.address, is_hung=True)
+
+    restart_with_controllers(relay or node, hung.address, fleet.root.address)
+    fleet.advance(seconds=45)
+
+    assert len(hung.streams) == 1
+    assert "edge" in fleet.root.node_ids("mode = LIVE")
+
+
+@pytest.mark.parametrize("other_address", ["standby", "same leader"])
+def test_a_node_keeps_its_place_in_the_queue_of_a_busy_leader(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, other_address: str
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    node, has_standby = fleet.add_node("edge"), other_address == "standby"
+    # An overloaded leader can be too slow even for health checks.
+    busy = StalledReplica(fleet.root.address, is_hung=has_standby)
+
+    with fail_over_to_standby(fleet.root) as standby:
+        restart_with_controllers(node, busy.address, standby if has_standby else fleet.root.address)
+        fleet.advance(seconds=60)
+
+        assert [stream.done() for stream in busy.streams] == [False]

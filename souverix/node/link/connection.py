@@ -7,7 +7,7 @@ stream is cancelled before the next is opened.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
@@ -24,6 +24,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import CERTIFICATE_RENEWED, Dial, Effect, Send, SendGoodbye, SendHeartbeat, SendResult
+from souverix.node.link.leader_watch import LeaderWatch
 from souverix.node.link.link import MAX_MESSAGE_BYTES, Link
 from souverix.node.link.link_states import ESTABLISHED_STATES, LinkState, LinkTrigger
 from souverix.tasks import restart_on_failure, spawn
@@ -87,7 +88,8 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
         tls = certificate.agent_tls() if certificate else None
-        call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream)
+        leader_watch = LeaderWatch(dialer, tls, open_stream, plan.random_source)
+        call = DialledCall(plan, dialer, connect(plan.next().addresses, tls), open_stream, leader_watch)
 
         async def cancel_on_renewal() -> None:
             if certificate and tls:
@@ -124,9 +126,9 @@ async def _check_server_and_tpm(keys: NodeKeys, addresses: Sequence[str]) -> Non
         raise Unreachable({"node key": str(error)}, timed_out=False) from error
 
 
-def open_stream(channel: grpc.aio.Channel) -> LinkCall:
-    """Opens a node's stream on a channel."""
-    call: LinkCall = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+def open_stream(channel: grpc.aio.Channel, requests: Iterator[nodelink_pb2.ConnectRequest] | None = None) -> LinkCall:
+    """Opens a node's stream on a channel. If `requests` is given, the stream sends only those."""
+    call: LinkCall = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect(requests)
     return call
 
 

@@ -14,13 +14,16 @@ import grpc.aio
 
 from souverix.dial.dialer import Connection, Dialer
 from souverix.node.link.dialling import DialPlan
+from souverix.node.link.leader_watch import LeaderWatch
+from souverix.tasks import first_done
 
 
 class DialledCall:
     """A gRPC call that connects in the background, so that the caller's timeouts also cover connection setup.
 
     `connecting` yields the connection, and `start` opens the stream on its channel. If the server closes the stream
-    before sending a welcome, that is recorded as a rejection and the next dial uses another route.
+    before sending a welcome, that is recorded as a rejection and the next dial uses another route. The same
+    happens if `leader_watch` finds that the server has hung and been replaced.
     """
 
     def __init__(
@@ -29,7 +32,9 @@ class DialledCall:
         dialer: Dialer,
         pending_connection: Awaitable[Connection],
         start_call: Callable[[Any], Any],
+        leader_watch: LeaderWatch | None = None,
     ) -> None:
+        self._leader_watch = leader_watch
         self._plan = plan
         self._dialer = dialer
         #: None until the connection is established.
@@ -50,7 +55,7 @@ class DialledCall:
         if self.is_welcomed or self._is_rejected:
             return await self._call.read()
         try:
-            frame = await self._call.read()
+            frame = await self._read_handshake_frame()
         except grpc.aio.AioRpcError:
             self._record_rejection()
             raise
@@ -92,6 +97,11 @@ class DialledCall:
         self._plan.address, self._plan.route = connection.route.address, connection.route
         self._call = start_call(connection.channel)
         return connection
+
+    async def _read_handshake_frame(self) -> Any:
+        if self._leader_watch is None or self.connection is None:
+            return await self._call.read()
+        return await first_done(self._call.read(), self._leader_watch.raise_when_replaced(self.connection))
 
     def _record_rejection(self, leader_hint: str = "") -> None:
         self._is_rejected = True

@@ -52,7 +52,7 @@ class DialPlan:
 
     def __init__(self, addresses: Sequence[str], random_source: RandomSource) -> None:
         self.addresses = addresses
-        self._random_source = random_source
+        self.random_source = random_source
         #: The address of the current connection, or the first candidate address while connecting.
         self.address = ""
         #: The route of the last connection.
@@ -99,10 +99,10 @@ class DialPlan:
             self._failed_rounds = min(self._failed_rounds + 1, 16)
         else:
             pause_s = NEXT_ADDRESS_PAUSE_S
-        self._pause_until_s = now_s + pause_s * self._random_source()
+        self._pause_until_s = now_s + pause_s * self.random_source()
         if retry_after_s is None:
             if steady or is_round_over:
-                self._pause_until_s += self._spread_s * self._random_source()
+                self._pause_until_s += self._spread_s * self.random_source()
         else:
             requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
             self._blocked_until_s = {
@@ -110,7 +110,7 @@ class DialPlan:
                 for blocked_address, until_s in self._blocked_until_s.items()
                 if until_s > now_s
             }
-            self._blocked_until_s[address] = now_s + requested_s * (1 + RETRY_AFTER_JITTER * self._random_source())
+            self._blocked_until_s[address] = now_s + requested_s * (1 + RETRY_AFTER_JITTER * self.random_source())
 
     def pause_until(self, time_s: float) -> None:
         """Resets the backoff and schedules the next dial for `time_s`, over the current route."""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,6 +21,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
+from souverix.node.link.leader_watch import LeaderWatch
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, MIN_STABLE_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import MAX_MESSAGE_BYTES, RelaySession, RelaySessionBroken, new_flow
@@ -42,8 +43,8 @@ StreamEnd = tuple[str, float | None]
 """The reason why a stream closed, and the retry delay in seconds if the controller requested one."""
 
 
-def _open_stream(channel: grpc.aio.Channel) -> Any:
-    return relay_pb2_grpc.RelayLinkServiceStub(channel).Connect()
+def _open_stream(channel: grpc.aio.Channel, requests: Iterator[Any] | None = None) -> Any:
+    return relay_pb2_grpc.RelayLinkServiceStub(channel).Connect(requests)
 
 
 @dataclass(eq=False)
@@ -119,7 +120,8 @@ class Upstream:
     async def _run_stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:
         tls = self.certificate.controller_tls() if self.certificate else None
         self.plan.address = addresses[0]
-        call = DialledCall(self.plan, self._dialer, self._dialer.open(addresses, tls), _open_stream)
+        leader_watch = LeaderWatch(self._dialer, tls, _open_stream, self.plan.random_source)
+        call = DialledCall(self.plan, self._dialer, self._dialer.open(addresses, tls), _open_stream, leader_watch)
         try:
             await first_done(call.wait_connected(), stop.wait())
             if call.connection is None:

@@ -13,6 +13,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.dial import routes
 from souverix.node.clock import Clock, duration
+from souverix.node.link import leader_watch
 from souverix.node.link.connection import LinkCall, LinkConnection, new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.effects import Effect, LinkClosed, Send, SendHello
@@ -132,6 +133,28 @@ async def test_signed_welcome_cancels_slower_connection_attempts(monkeypatch: py
         assert await call.read() == welcome
         slow.heal()  # gRPC closes a connection only when its settings have arrived.
         await until(lambda: not slow.connections, "the overtaken attempt to be closed")
+
+
+class NewLeader(Replica):
+    """Like a controller, reports a protocol error if a stream ends without a hello."""
+
+    async def Connect(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Response]:  # noqa: N802
+        if await anext(requests, None) is None:
+            yield Response(goodbye={"reason": nodelink_pb2.LINK_END_PROTOCOL_ERROR})
+
+
+async def test_handshake_with_a_frozen_leader_ends_when_another_replica_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_watch, "MIN_PROBE_INTERVAL_S", 0.2)
+    async with AsyncExitStack() as stack:
+        old, new = [await stack.enter_async_context(replica.serving()) for replica in (Replica(), NewLeader())]
+        proxy = await stack.enter_async_context(TcpProxy("127.0.0.1", old.port))
+        call = await stack.enter_async_context(new_dialler(None)(DialPlan([proxy.endpoint, new.address], lambda: 0.5)))
+        await call.write(nodelink_pb2.ConnectRequest(hello={}))
+        proxy.stall()
+
+        with pytest.raises(grpc.aio.AioRpcError, match=f"{new.address} is now the leader"):
+            await asyncio.wait_for(call.read(), 30)
+        proxy.heal()
 
 
 async def test_a_relay_stops_while_it_waits_for_its_welcome() -> None:
