@@ -138,6 +138,15 @@ class MembershipCopies:
         records = {record.domain: record for record in map(Write.body, joins)}
         return [records[domain] for domain in sorted(records) if not self._state.authority.get_record(domain)]
 
+    def has_lost_exclusion(self, domain: str) -> bool:
+        """Returns whether a domain that is missing from the tree was retired, or had its controller revoked.
+
+        The decision would be reinstated as soon as a domain with that ID appears. The result is complete only when
+        `has_work` returns False.
+        """
+        exclusions = (key for key, _ in self._orphans.values() if key.aspect in (RETIREMENT, STREAM_REVOKED))
+        return any(key.domain == domain for key in exclusions)
+
     def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
         """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
         if not self._is_loaded:

@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from controller.pki.signing import Ed25519Signer
+from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policy_versions
 from tests.process.secret_search import files_leaking
@@ -117,6 +119,66 @@ def test_a_zone_that_joined_and_was_retired_after_the_backup_stays_retired(fleet
 
     assert REASON in root.ctl("get domains --retired").out
     assert stolen.attention("DOMAIN_RETIRED")
+
+
+def commands_that_create(domain: str, at: Controller) -> list[str]:
+    key = Ed25519Signer.generate().public_key.hex()
+    return [
+        f"create domain {domain} --parent {at.name} --kind edge-zone",
+        f"federation register-child {domain} --public-key {key} {at.restore_proof_option()}",
+    ]
+
+
+@pytest.mark.parametrize("exclusion", ["retire stolen --force --yes", "revoke-controller stolen-control"])
+def test_a_restored_root_does_not_reuse_the_id_of_a_lost_child(fleet: Fleet, exclusion: str) -> None:
+    root, honest = fleet.root, fleet.add_controller("honest")
+    backup = root.back_up()
+    fleet.add_controller("stolen").stop()
+    root.ctl(f"federation {exclusion} --reason {REASON}")
+    fleet.advance(seconds=JOIN_TIME_S)
+    fleet.partition(honest)
+    root.restore(backup)
+    token, commands = root.create_token("--child", "stolen"), commands_that_create("stolen", root)
+
+    for command in commands:
+        assert "confirm-membership" in root.ctl(command, code=ExitCode.CONFLICT).err
+
+    reconnect(fleet, honest)
+    root.confirm_membership()
+    for command in commands:
+        assert "ALREADY_EXISTS" in root.ctl(command, code=ExitCode.CONFLICT).err
+    assert "different ID" in Controller(fleet, "stolen", root, host="new-host").install("join", token, code=1).err
+    root.ctl(commands_that_create("unused", root)[0])
+
+
+def test_a_restored_region_without_children_creates_domains_only_after_catching_up(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    backup = region.back_up()
+    retire(fleet, region, fleet.add_controller("stolen", region))
+    fleet.partition(region)
+    region.restore(backup)
+
+    for command in commands_that_create("stolen", region):
+        assert "confirm-membership" in region.ctl(command, code=ExitCode.CONFLICT).err
+    token = region.create_token("--child", "stolen", region.restore_proof_option())
+    assert "confirm-membership" in Controller(fleet, "stolen", region, host="new").install("join", token, code=1).err
+
+    reconnect(fleet, region)
+    region.ctl(commands_that_create("unused", region)[0])
+
+
+def test_a_lost_child_that_was_not_revoked_can_be_registered_again(fleet: Fleet) -> None:
+    root, _ = fleet.root, fleet.add_controller("honest")
+    backup = root.back_up()
+    register = f"federation register-child zone --public-key {Ed25519Signer.generate().public_key.hex()}"
+    root.ctl(register)
+    fleet.advance(seconds=JOIN_TIME_S)
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    root.confirm_membership()
+    assert root.attention("CHILD_UNKNOWN")
+
+    root.ctl(register)
 
 
 def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:

@@ -37,6 +37,7 @@ from controller.fleet.twin.fields import check_domain_spec, check_id, check_text
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.domain_summaries import DomainSummaries, ScopeSums, cluster_state
 from controller.replica.children import id_reserved_reason
+from controller.replica.lost_domains import lost_id_conflict_reason, require_known_domain_ids
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy, check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -332,6 +333,7 @@ class DomainMethods(ServicePart):
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, parent)
             require_unused_domain_id(context.proposal, domain, parent)
+            require_no_lost_domain(self._replica, domain)
             check_depth_limit(self._state, parent)
             term = self._state.authority.get_term(parent)
             autonomy = self._state.authority.records[parent].autonomy
@@ -522,6 +524,13 @@ def require_unused_domain_id(state_view: StateView, domain: str, parent: str) ->
         )
     if reserved_reason := id_reserved_reason(state, domain, parent):
         raise AlreadyExists(reserved_reason, subject=subject, next_step=NEW_ID_HINT)
+
+
+def require_no_lost_domain(replica: Replica, domain: str) -> None:
+    """Raises `InRecoveryMode` or `AlreadyExists` if a new domain could inherit a lost revocation or retirement."""
+    require_known_domain_ids(replica)
+    if reason := lost_id_conflict_reason(replica, domain):
+        raise AlreadyExists(reason, subject=f"domains/{domain}", next_step=NEW_ID_HINT)
 
 
 def check_depth_limit(state: FederationState, parent: str) -> None:

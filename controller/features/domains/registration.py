@@ -13,7 +13,12 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.caller import Caller
-from controller.features.domains.api import check_depth_limit, check_new_spec, require_unused_domain_id
+from controller.features.domains.api import (
+    check_depth_limit,
+    check_new_spec,
+    require_no_lost_domain,
+    require_unused_domain_id,
+)
 from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.replacement import has_used_keys, write_replacement
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
@@ -102,6 +107,7 @@ class ChildRegistration(ServicePart):
         check_autonomy(context, OPERATE, parent)
         self._check_ids_are_free(child)
         require_unused_domain_id(context.proposal, child.domain, parent)
+        require_no_lost_domain(self._replica, child.domain)
         check_depth_limit(self._state, parent)
         if not table.records[parent].controller:
             raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")

@@ -23,6 +23,7 @@ from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
 from controller.replica.children import build_child_declaration, get_child_controllers, id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
+from controller.replica.lost_domains import lost_id_conflict_reason, require_known_domain_ids
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from federation.events.aspects import JOIN_TOKEN, KEY_GRANT
@@ -187,9 +188,14 @@ class ChildJoinHandler:
         write_audit(proposal, audit, domain=self._own_domain)
 
     def _declare_domain(self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str) -> None:
-        """Adds the new domain to the proposal. Raises `EnrollmentRejected` if its ID is already in use."""
+        """Adds the new domain to the proposal.
+
+        Raises `EnrollmentRejected` if its ID is already in use, or `InRecoveryMode` if that is not known yet.
+        """
         state, domain = proposal.state, record.spec.name
+        require_known_domain_ids(self._replica)
         reason = id_conflict_reason(state, domain, get_controller_id_for_domain(domain), self._own_domain)
+        reason = reason or lost_id_conflict_reason(self._replica, domain)
         if reason or proposal.siblings(authority_key(domain)):
             raise EnrollmentRejected(
                 "ENROLLMENT_NAME_TAKEN",

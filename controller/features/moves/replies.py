@@ -20,6 +20,7 @@ from controller.nodelink.gauges import GaugePublisher
 from controller.pki.issuing import Issuer
 from controller.replica.children import successor_id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
+from controller.replica.lost_domains import lost_id_conflict_reason, require_known_domain_ids
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.sync.dialer import CHANNEL_OPTIONS
@@ -110,7 +111,9 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         Raises `WrongState`, `CaUnavailable` or `TrustError`.
         """
         recovery.require_not_recovering(self.state, self.replica.identity, "admit controllers")
-        if reason := successor_id_conflict_reason(self.state, move):
+        require_known_domain_ids(self.replica)
+        reason = successor_id_conflict_reason(self.state, move) or lost_id_conflict_reason(self.replica, move.successor)
+        if reason:
             raise WrongState(f"{reason}; cancel the move and choose another ID")
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:
