@@ -7,6 +7,8 @@ from controller.fleet.assignment.record import owner_domain
 from controller.fleet.desired.effective import EffectiveState, GovernedField, get_declared_versions
 from controller.fleet.drift_waivers import VERSION_FIELD
 from controller.fleet.revisions.history import Revision
+from controller.fleet.rollouts.gates import format_renewal_command
+from controller.fleet.state_view import StateView
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from controller.fleet.supply.policy_evaluator import SupplyPolicyEvaluator
 from controller.fleet.supply.releases import NodeRelease, build_node_release
@@ -80,7 +82,7 @@ def resolve_approved_release(
         return release
     is_enforced = supply_policy.mode(node.domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
     if is_enforced or component in revision.record.release_digests:
-        return _rejected_release(describe_unapproved_release(revision, component))
+        return _rejected_release(_describe_unapproved_release(node.state_view, revision, component))
     return None
 
 
@@ -94,12 +96,12 @@ def find_bypassed_approval(node: AssignedNode, state: EffectiveState, component:
     return None if revision.record.release_digests.get(component) == digest else revision
 
 
-def describe_unapproved_release(revision: Revision, component: str) -> str:
+def _describe_unapproved_release(state_view: StateView, revision: Revision, component: str) -> str:
     """Explains why nodes do not receive the artifact of a version that an approved revision declares."""
-    policy, version = f"{revision.owner}/{revision.policy}", revision.spec.components[component].target_version
+    version = revision.spec.components[component].target_version
     return (
         f"the approval of revision {revision.id} does not cover the artifact of {component} {version}; to use the "
-        f"artifact, run `souverixctl rollout retry {policy}` and have the new revision approved"
+        f"artifact, run {format_renewal_command(state_view, revision, component)} and have the new revision approved"
     )
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from controller.fleet.desired.change_rules import ConstraintLevel
 from controller.fleet.revisions.edits import release_digests
-from controller.fleet.revisions.history import PolicyHistory, Revision
+from controller.fleet.revisions.history import PolicyHistory, Revision, read_policy_history
 from controller.fleet.rollouts.exceptions import Restrictions, get_restrictions
 from controller.fleet.state_view import StateView, get_resource_name
 from controller.fleet.supply.missing_content import describe_missing, missing_content, upload_command
@@ -86,9 +86,22 @@ def describe_changed_release(state_view: StateView, revision: Revision) -> str:
             version = revision.spec.components[name].target_version
             return (
                 f"the release of {name} {version} has changed since revision {revision.id} was created; run "
-                f"`souverixctl rollout retry {revision.owner}/{revision.policy}` to start again with this release"
+                f"{format_renewal_command(state_view, revision, name)} to start again with this release"
             )
     return ""
+
+
+def format_renewal_command(state_view: StateView, revision: Revision, component: str) -> str:
+    """Returns the command that creates a revision with the current release of the version that `revision` declares.
+
+    A retry repeats the latest revision, so it would not renew a rollback target, but restart the aborted version.
+    """
+    policy, version = f"{revision.owner}/{revision.policy}", revision.spec.components[component].target_version
+    latest = read_policy_history(state_view, revision.owner, revision.policy).latest or revision
+    latest_spec = latest.spec.components.get(component)
+    if revision.is_stable and (latest_spec is None or latest_spec.target_version != version):
+        return f"`souverixctl rollout undo {policy} --to-revision {revision.id}`"
+    return f"`souverixctl rollout retry {policy}`"
 
 
 def explain_missing_release(state_view: StateView, revision: Revision, domain: str) -> str:

@@ -8,11 +8,14 @@ from controller.features.policies.risks import NodeUpdate
 from controller.fleet.assignment.desired_state import DesiredStates
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult
+from controller.fleet.rollouts.gates import describe_changed_release
 from federation.events.aspects import ARTIFACT, EXISTENCE
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import artifact_pb2, domain_pb2, node_pb2
+from tests.support.fakes.memory_controller import ROOT
 from tests.unit.controller.fleet.assignment.assigned_node import (
     DOWN,
+    USER,
     V1,
     V2,
     V3,
@@ -76,6 +79,39 @@ def test_abort_does_not_roll_a_stuck_node_back_from_an_irreversible_release() ->
     site.step()
     site.follow()
     assert (site.delivered(), site.state()) == ({}, StepPhase.STUCK)
+
+
+def publish_sip_1(site: AssignmentHarness, digest: str) -> None:
+    """Writes the root's artifact for sip 1.0, without admission."""
+    artifact = artifact_pb2.ArtifactSpec(component="sip", version="1.0", digest=digest)
+    site.submit(lambda p: p.write(ROOT, "artifacts/sip", EXISTENCE, records_pb2.Existence(exists=True), principal=USER))
+    site.submit(lambda p: p.write(ROOT, "artifacts/sip", ARTIFACT, artifact, principal=USER))
+
+
+def test_an_undo_unblocks_a_rollback_to_replaced_content() -> None:
+    site, replacement = AssignmentHarness(), f"sha256:{'1' * 64}"
+    publish_sip_1(site, f"sha256:{'0' * 64}")
+    stable = site.edit(V1, strategy={"needs_approval": True})
+    site.control("APPROVE")
+    site.promote()
+    site.join()
+    site.report(V1)
+    site.edit(V2, strategy={"needs_approval": True})
+    site.control("APPROVE")
+    site.step()
+    site.report(V2, DOWN)
+    publish_sip_1(site, replacement)
+    site.control("ABORT")
+    site.step()
+
+    # A retry would roll out 2.0 again.
+    advice = f"`souverixctl rollout undo {ROOT}/base --to-revision {stable}`"
+    assert advice in site.sent().components["sip"].release.rejection
+    assert advice in describe_changed_release(site.root.state, site.history().revisions[-1])
+    site.control("UNDO")
+    site.control("APPROVE")
+    site.step()
+    assert site.sent().components["sip"].payload_digest == replacement
 
 
 def test_a_plan_warns_that_a_rollback_cannot_use_unapproved_content() -> None:
