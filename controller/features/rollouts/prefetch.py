@@ -200,11 +200,12 @@ class ReleasePrefetcher:
         if len(unevaluated_rows := rows[is_recipient & (codes[rows] == _UNKNOWN)][:NODES_PER_PASS]):
             assignments, desired = Assignments(self._state, rollout.domain_rollout.domain), DesiredStates(self._state)
             for row in unevaluated_rows.tolist():
-                node = assignments.read_node(f"nodes/{(node_id := columns.ids.get_id(row))}")
+                node = assignments.read_node(f"nodes/{columns.ids.get_id(row)}")
                 if not node.report.actual.ByteSize():
                     self._nodes_without_report.add(node.subject)
+                next_state = node.effective_with(rollout.domain_rollout.name, rollout.target)
                 codes[row] = plan.contents.code(
-                    desired.serialize_upcoming_releases(node.domain, node_id, _get_next_versions(node, rollout))
+                    desired.serialize_upcoming_releases(node, next_state, _get_next_versions(node, rollout))
                 )
                 await asyncio.sleep(0)
         is_recipient &= codes[rows] > 0

@@ -233,9 +233,13 @@ class AssignedNode:
         """The spec to deliver to the node, without the components that fail a safety check."""
         return self._render(self.effective)
 
+    def effective_with(self, policy: str, revision: str) -> EffectiveState:
+        """Returns the assigned state that the node would have with another revision of one policy."""
+        return self._merge({policy: revision})
+
     def render_with(self, policy: str, revision: str) -> RenderedSpec:
         """Returns the spec that the node would have with another revision of one policy."""
-        return self._render(self._merge({policy: revision}))
+        return self._render(self.effective_with(policy, revision))
 
     @property
     def blocker(self) -> str:

@@ -15,8 +15,8 @@ from controller.fleet.assignment.evidence import is_changing
 from controller.fleet.assignment.permits import Changes, restrict_to_permit
 from controller.fleet.assignment.record import Step, is_withdrawable, open_steps
 from controller.fleet.assignment.redundancy_groups import GroupRule, find_group, find_group_rule, read_permit
-from controller.fleet.assignment.report import compute_spec_digest, read_latest_report
-from controller.fleet.assignment.resolution import resolve_approved_release, resolve_node_release
+from controller.fleet.assignment.report import compute_spec_digest
+from controller.fleet.assignment.resolution import resolve_approved_release
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.tracking import comparable_specs, get_limits
 from controller.fleet.configuration_drift import compute_configuration_hash
@@ -27,7 +27,7 @@ from controller.fleet.desired.change_rules import (
     check_levels,
     get_inherited_constraints,
 )
-from controller.fleet.desired.effective import get_policy_to_follow
+from controller.fleet.desired.effective import EffectiveState, get_policy_to_follow
 from controller.fleet.domain_rules import effective_drift_correction
 from controller.fleet.lifecycle.transitions import accepts_desired_state
 from controller.fleet.rollouts.exceptions import get_excepted_groups, get_exception_end_times, get_restrictions
@@ -153,19 +153,20 @@ class DesiredStates:
             config, until_ms, is_platform_unsupported or has_withheld_components or is_changing(assigned_node.report)
         )
 
-    def serialize_upcoming_releases(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
+    def serialize_upcoming_releases(
+        self, node: AssignedNode, state: EffectiveState, versions: Mapping[str, str]
+    ) -> bytes:
         """Returns the serialized `serialize_upcoming_releases` frame that tells a node which releases to prefetch.
 
-        `versions` maps component names to versions. The result is empty if the node has nothing to download. Results
-        are interned, because many nodes wait for the same releases.
+        `versions` maps component names to their versions in `state`. The result is empty if the node has nothing to
+        download. Results are interned, because many nodes wait for the same releases.
         """
-        subject, upcoming_config = f"nodes/{node}", action_pb2.ResolvedConfig()
-        report = read_latest_report(self._state_view, domain, subject)
+        upcoming_config = action_pb2.ResolvedConfig()
         for name, version in versions.items():
-            if version in ("", report.get_component_state(name).version):
+            if version in ("", node.report.get_component_state(name).version):
                 continue
-            release = resolve_node_release(self._supply_policy, domain, subject, name, version)
-            is_admitted = self._supply_policy.admits(domain, version, name)
+            release = resolve_approved_release(node, state, name, version)
+            is_admitted = self._supply_policy.admits(node.domain, version, name)
             if release and release.content and release.content.digest and is_admitted:
                 component = upcoming_config.components[name]
                 component.target_version, component.payload_digest = version, release.content.digest
@@ -324,7 +325,7 @@ class DesiredStates:
             return empty_state
         if not node.report.actual.ByteSize():
             return empty_state._replace(awaits_report=True)
-        upcoming = self.serialize_upcoming_releases(domain, node.subject.partition("/")[2], versions)
+        upcoming = self.serialize_upcoming_releases(node, node.effective, versions)
         if upcoming and self._check_change(node, now_ms, obeys_windows=False).reasons:
             return empty_state
         is_platform_known = upcoming or read_node_platform(self._state_view, domain, node.subject).architecture

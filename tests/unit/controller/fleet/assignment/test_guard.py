@@ -114,6 +114,21 @@ def test_an_undo_unblocks_a_rollback_to_replaced_content() -> None:
     assert site.sent().components["sip"].payload_digest == replacement
 
 
+@pytest.mark.parametrize("is_covered", [True, False])
+def test_a_waiting_node_prefetches_only_approved_content(is_covered: bool) -> None:
+    site = AssignmentHarness()
+    site.configure(constraints={"maintenance_window": "03:00-03:01"})
+    if is_covered:
+        publish_sip_1(site, f"sha256:{'0' * 64}")
+    site.edit(V1, strategy={"needs_approval": True})
+    site.control("APPROVE")
+    site.promote()
+    site.join()
+    site.report({"sip": component_spec("0.9")})
+    publish_sip_1(site, f"sha256:{'0' * 64}")
+    assert bool(DesiredStates(site.root.state).maintained_state("a", "n1", site.root.now_ms).upcoming) == is_covered
+
+
 def test_a_plan_warns_that_a_rollback_cannot_use_unapproved_content() -> None:
     site = AssignmentHarness()
     site.edit(V1, strategy={"needs_approval": True})
