@@ -14,14 +14,15 @@ import hashlib
 import json
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
 
+from controller.eventlog.disk import primary_code
 from controller.features.advisories.fixes.selection import AffectedNodes
 from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
@@ -31,6 +32,9 @@ from controller.readmodel.ids import IdIndex
 from controller.scheduling.sliced_scan import NAMES_PER_SLICE
 
 _SCHEMA_SQL: Final = "CREATE TABLE IF NOT EXISTS items (domain TEXT PRIMARY KEY, record TEXT NOT NULL)"
+
+#: The errors that a retry cannot fix. `SQLITE_ERROR` includes a missing table and invalid text.
+_CORRUPTION_CODES: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR})
 
 #: Stands for a saved node that the node table does not contain.
 _NO_ROW: Final = -1
@@ -47,7 +51,7 @@ class ItemStore:
         self._digests: dict[str, bytes] = {}
 
     async def load(self, ids: IdIndex) -> list[AffectedNodes]:
-        """Returns the saved items, without the nodes that are not in `ids`. Raises `OSError`."""
+        """Returns the saved items, without the nodes that are not in `ids`. Raises `OSError` or `sqlite3.Error`."""
         records = await asyncio.to_thread(self._read_records)
         self._digests = dict.fromkeys(records, b"")
         items = {}
@@ -82,25 +86,39 @@ class ItemStore:
         try:
             with self._connect() as db:
                 return dict(db.execute("SELECT domain, record FROM items"))
-        except sqlite3.DatabaseError:
-            with suppress(OSError):
-                self._path.unlink()
+        except sqlite3.DatabaseError as error:
+            self._discard_if_corrupt(error)
             return {}
+
+    def _discard_if_corrupt(self, error: sqlite3.DatabaseError) -> None:
+        """Deletes the database if `error` shows that it is corrupt, and otherwise raises `error`."""
+        if primary_code(error) not in _CORRUPTION_CODES:
+            raise error
+        self._path.unlink(missing_ok=True)
+        self._digests = {}
 
     def _write_records(self, items: Iterable[AffectedNodes], ids: npt.NDArray[np.bytes_]) -> None:
         by_domain = defaultdict(list)
         for item in items:
             by_domain[item.domain].append(item)
-        digests = {domain: _digest(domain_items) for domain, domain_items in by_domain.items()}
-        if digests != self._digests:
-            with self._connect() as db, db:
-                db.execute(_SCHEMA_SQL)
-                for domain in self._digests.keys() - digests.keys():
-                    db.execute("DELETE FROM items WHERE domain = ?", (domain,))
-                for domain, _ in digests.items() - self._digests.items():
-                    db.execute("REPLACE INTO items VALUES (?, ?)", (domain, _encode_record(by_domain[domain], ids)))
-            self._digests = digests
+        try:
+            self._write_changes(by_domain, ids)
+        except sqlite3.DatabaseError as error:
+            self._discard_if_corrupt(error)
+            self._write_changes(by_domain, ids)
         self._legacy_path.unlink(missing_ok=True)
+
+    def _write_changes(self, by_domain: Mapping[str, Sequence[AffectedNodes]], ids: npt.NDArray[np.bytes_]) -> None:
+        digests = {domain: _digest(domain_items) for domain, domain_items in by_domain.items()}
+        if digests == self._digests:
+            return
+        with self._connect() as db, db:
+            db.execute(_SCHEMA_SQL)
+            for domain in self._digests.keys() - digests.keys():
+                db.execute("DELETE FROM items WHERE domain = ?", (domain,))
+            for domain, _ in digests.items() - self._digests.items():
+                db.execute("REPLACE INTO items VALUES (?, ?)", (domain, _encode_record(by_domain[domain], ids)))
+        self._digests = digests
 
 
 async def _find_rows(ids: IdIndex, node_ids: Sequence[str]) -> IntArray:
