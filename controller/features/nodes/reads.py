@@ -18,6 +18,7 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
+from controller.features.nodes.aged_nodes import ROWS_PER_SLICE, AgedNodes
 from controller.features.nodes.basic_view import can_fill_basic_view, fill_basic_view, reduce_to_basic_view
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
@@ -35,7 +36,7 @@ from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import StateView, find_node_placement, set_duration, set_time
 from controller.fleet.supply.hardware import check_hardware
 from controller.fleet.sync_debt import PendingUpdates, pending_updates
-from controller.fleet.trust_score import AGE_CONCERNS, build_trust_message, fill_trust, has_aged
+from controller.fleet.trust_score import AGE_CONCERNS, build_trust_message, fill_trust
 from controller.fleet.twin.compliance import Compliance
 from controller.fleet.twin.component_views import fill_target_versions, target_versions
 from controller.fleet.twin.connectivity import explain_unknown, get_reported_until_ms, synced_ms
@@ -66,6 +67,7 @@ from controller.rpc.services import ServicePart
 from controller.rpc.watch_backlog import ItemGroup
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import (
     ACTUAL_STATE,
     AUTHORITY,
@@ -92,12 +94,6 @@ _TRUST_COLLECTIONS = ("artifacts", "releases", "revocations", ENTRIES, MANUFACTU
 #: The collections from which a node's drift, target versions, authority and key storage are computed.
 _INPUT_COLLECTIONS = (*HISTORY_COLLECTIONS, EXCEPTIONS, "domains", *_TRUST_COLLECTIONS)
 
-#: The columns that `has_aged` takes.
-_TRUST_TIME_COLUMNS = ("attestation_old_ms", "attested_until_ms", "unchanged_until_ms")
-
-#: Number of rows whose times a watch checks before yielding to the event loop, which takes less than a millisecond.
-_ROWS_PER_SLICE = 32_768
-
 
 class NodeReads(ServicePart):
     """Implements GetNode, ListNodes and WatchNodes."""
@@ -105,6 +101,7 @@ class NodeReads(ServicePart):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         self._node_cache = NodeCache()
+        self._aged_nodes = AgedNodes(replica)
 
     async def get_node(self, request: node_pb2.GetNodeRequest, caller: Caller) -> node_pb2.GetNodeResponse:
         """Returns a node. Supports point-in-time queries with `as_of_time`."""
@@ -195,7 +192,7 @@ class NodeReads(ServicePart):
         replica, query = self._replica, NodeQuery(self._replica, request)
         await replica.nodes.catch_up()
         reachability = WatchedReachability(query.domains(), get_current_freshness(replica))
-        view = _NodeView(replica, query, reachability, resumes=bool(request.resume_token))
+        view = _NodeView(replica, query, reachability, self._aged_nodes, resumes=bool(request.resume_token))
         inputs = SharedInputs(_INPUT_COLLECTIONS, view.find_dependents)
         watch = Watch(
             replica,
@@ -454,18 +451,27 @@ class _NodePage:
 class _NodeView:
     """The watch view of nodes, identified by subject. A resumed watch also reports nodes that are no longer visible."""
 
-    def __init__(self, replica: Replica, query: NodeQuery, reachability: WatchedReachability, *, resumes: bool) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        query: NodeQuery,
+        reachability: WatchedReachability,
+        aged_nodes: AgedNodes,
+        *,
+        resumes: bool,
+    ) -> None:
         self._replica = replica
         self._state = replica.state
         self._query = query
         self._reachability = reachability
+        self._aged_nodes = aged_nodes
         self._is_resumed = resumes
         #: The rest of the current batch. None stands for a node that does not match the filter.
         self._prepared: dict[str, node_pb2.Node | None] = {}
         #: The trust concerns with which this watch last evaluated each row of the read model.
         self._concerns: Column = np.zeros(0, np.int64)
-        #: The time and the verdict expiries up to which changes of the trust concerns have been found.
-        self._polled_ms = get_current_freshness(replica).now_ms
+        #: The scans and the verdict expiries up to which changes of the trust concerns have been found.
+        self._aged_revision = aged_nodes.revision
         self._expiry_count = replica.nodes.domain_inputs.expiry_count
         self._store_concerns(*self._compute_concerns())
         #: For a resumed watch, the rows whose trust score may have changed by age. The token does not record a time.
@@ -543,20 +549,24 @@ class _NodeView:
 
     async def _find_aged_nodes(self, freshness: Freshness) -> Iterator[str]:
         """Returns the nodes whose trust concerns have changed with time since the last call."""
-        nodes, domains = self._replica.nodes, self._query.domains()
-        since_ms, self._polled_ms = self._polled_ms, freshness.now_ms
-        has_verdict_expired = self._expiry_count != nodes.domain_inputs.expiry_count
-        self._expiry_count = nodes.domain_inputs.expiry_count
-        unreachable_since_ms, changed = freshness.unreachable_domains(domains), []
-        for start in range(0, len(nodes.columns), _ROWS_PER_SLICE):
+        await self._aged_nodes.scan(freshness)
+        nodes, changed = self._replica.nodes, []
+        candidates = self._aged_nodes.find_rows_since(self._aged_revision)
+        if self._expiry_count != nodes.domain_inputs.expiry_count:
+            candidates = np.arange(len(nodes.columns))
+        self._aged_revision, self._expiry_count = self._aged_nodes.revision, nodes.domain_inputs.expiry_count
+        if not len(candidates):
+            return iter(())
+        domains = self._query.domains()
+        unreachable_since_ms = freshness.unreachable_domains(domains)
+        for start in range(0, len(candidates), ROWS_PER_SLICE):
             if start:
                 await asyncio.sleep(0)
-            snapshot = Snapshot(nodes.columns, freshness.now_ms, unreachable_since_ms)
-            part = slice(start, start + _ROWS_PER_SLICE)
-            times_ms = (snapshot.column(name, part) for name in _TRUST_TIME_COLUMNS)
-            rows = start + np.flatnonzero(has_aged(since_ms, freshness.now_ms, *times_ms) | has_verdict_expired)
-            if len(rows) and len(rows := rows[nodes.columns.in_domains(set(domains), rows)]):
-                changed.append(self._store_concerns(rows, snapshot.trust_concerns(rows)))
+            rows = candidates[start : start + ROWS_PER_SLICE]
+            rows = rows[nodes.columns.in_domains(set(domains), rows)]
+            # Another watch may have scanned up to a later time than that of `freshness`.
+            snapshot = Snapshot(nodes.columns, wall_clock_ms(), unreachable_since_ms)
+            changed.append(self._store_concerns(rows, snapshot.trust_concerns(rows)))
         return chain.from_iterable(map(nodes.columns.subjects, changed))
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:

@@ -12,6 +12,8 @@ from controller.app import FEATURES
 from controller.eventlog.errors import LogUnavailable
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.state_view import timestamp
+from controller.readmodel.snapshot import Snapshot
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, POLL_INTERVAL_S
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events import aspects
 from souverix.v1 import artifact_pb2, audit_pb2, domain_pb2, node_pb2, reads_pb2
@@ -198,6 +200,23 @@ async def test_watches_report_an_ageing_attestation(root: Controller) -> None:
         expire_time=timestamp(wall_clock_ms() + 120_000),
     )
     await assert_concern_appears(root, "ATTESTATION_OLD")
+
+
+async def test_watches_share_one_scan_for_aged_nodes(root: Controller) -> None:
+    await create(root, "a")
+    streams = []
+    for _ in range(10):
+        streams.append(root.stub.WatchNodes(node_pb2.WatchNodesRequest()))
+        await until_bookmark(streams[-1])
+        await root.clock.advance(seconds=0.1)
+
+    with patch.object(Snapshot, "column", autospec=True, side_effect=Snapshot.column) as read_column:
+        await until_bookmark(streams[-1])
+
+    scans = [call for call in read_column.call_args_list if call.args[1] == "attestation_old_ms"]
+    assert 0 < len(scans) <= BOOKMARK_INTERVAL_S / POLL_INTERVAL_S + 1
+    for stream in streams:
+        stream.cancel()
 
 
 async def test_watches_report_a_node_that_has_been_silent_for_too_long(
