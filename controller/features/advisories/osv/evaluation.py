@@ -111,8 +111,9 @@ def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
 def predates_release(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory shows that an Ubuntu build is older than all of its release's builds.
 
-    An entry lists every version in its range that the release has published. A version in the range that is older than
-    all of them came from elsewhere: for example, openssl 1.1.1l remains after an upgrade from 21.10 to 22.04.
+    An entry lists the release's affected versions, starting with the version that the release inherited from its
+    predecessor. An even older version came from elsewhere. For example, the openssl entries for 22.04 start with
+    1.1.1l-1ubuntu1 from 21.10, so they reveal 1.1.1f-1ubuntu2 from 20.04 as a leftover, but not the build from 21.10.
     """
     build = identify_build(component)
     if build is None or build.key.ecosystem != "Ubuntu" or not build.release or build.release in build.version:

@@ -391,13 +391,18 @@ async def test_leftover_from_an_ubuntu_upgrade_is_not_reported_as_unaffected(
 
 @pytest.mark.parametrize(
     ("version", "expected"),
-    [("1.1.1l-1ubuntu1", UNCOVERED), ("3.0.2-0ubuntu1", UNAFFECTED), ("3.0.2-0ubuntu1.1", UNAFFECTED)],
+    [
+        pytest.param("1.1.1f-1ubuntu2.23", UNCOVERED, id="20.04"),
+        pytest.param("1.1.1l-1ubuntu1", UNAFFECTED, id="inherited-from-21.10"),
+        pytest.param("3.0.2-0ubuntu1", UNAFFECTED, id="22.04"),
+        pytest.param("3.0.2-0ubuntu1.3", UNAFFECTED, id="unlisted-update"),
+    ],
 )
 async def test_ubuntu_build_that_predates_its_release_is_unknown_for_advisories_that_omit_its_origin(
     root: Controller, version: str, expected: str
 ) -> None:
-    # The records are invented. The first version is from 21.10, which no record names.
-    versions = ["3.0.2-0ubuntu1", "3.0.2-0ubuntu1.1"]
+    # The records are invented. The versions are among those that USN-6937-1 lists for openssl in 22.04.
+    versions = ["1.1.1l-1ubuntu1", "3.0.0-1ubuntu1", "3.0.2-0ubuntu1", "3.0.2-0ubuntu1.2", "3.0.2-0ubuntu1.4"]
     old_branch_only = osv_record(
         "CVE-2099-0001", osv_affected("Ubuntu:20.04:LTS", "cedar", "introduced=0 fixed=1.1.1f-1ubuntu2.1")
     )
@@ -407,7 +412,7 @@ async def test_ubuntu_build_that_predates_its_release_is_unknown_for_advisories_
         osv_record("CVE-2099-0002", osv_affected("Ubuntu:22.04:LTS", "cedar", "introduced=0", versions=versions)),
         osv_record(
             "CVE-2099-0003",
-            osv_affected("Ubuntu:22.04:LTS", "cedar", f"introduced={versions[1]}", versions=versions[1:]),
+            osv_affected("Ubuntu:22.04:LTS", "cedar", f"introduced={versions[-1]}", versions=versions[-1:]),
         ),
     )
     await report_sbom(root, "other", host("", package("libcedar", "3.0.2-0ubuntu2", "cedar"), system="ubuntu 22.04"))
