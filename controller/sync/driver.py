@@ -156,8 +156,6 @@ class SessionDriver:
         self._is_wait_announced = False
         self._wait_frames_since_tick = 0
         self._pending_frame_count = 0
-        #: Stays true after the hold has timed out, so that an endless backlog cannot renew it.
-        self._has_started_hold = False
         self._ingest_slots = asyncio.Semaphore(MAX_INGESTING_FRAMES_PER_CHILD)
         self._trace = SessionTrace(replica.telemetry)
 
@@ -172,7 +170,7 @@ class SessionDriver:
                 await asyncio.wait({receive_task}, timeout=self.compute_link_timeout_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
-                self._replica.delivery_hold.release(self)
+                self._replica.backlog_hold.on_session_ended(self)
                 await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
@@ -409,9 +407,8 @@ class SessionDriver:
     def _start_ingest(self, effect: Ingest) -> None:
         """Ingests a frame. Frames from children queue for a slot, so they cannot delay frames from the parent."""
         if not self.is_child:
-            if effect.is_partial and not self._has_started_hold:
-                self._has_started_hold = True
-                self._replica.delivery_hold.start(self)
+            if effect.is_partial:
+                self._replica.backlog_hold.on_partial_frame(self)
             self._pending_frame_count += 1
             self.start_task(self._ingest_from_parent(effect))
         elif self._pending_frame_count < MAX_PENDING_FRAMES:
@@ -421,14 +418,13 @@ class SessionDriver:
             self._fail(f"too many frames are waiting to be committed (limit {MAX_PENDING_FRAMES})")
 
     async def _ingest_from_parent(self, effect: Ingest) -> None:
-        await self._ingest(effect)
-        self._pending_frame_count -= 1
-        self._release_hold_if_complete()
+        if await self._ingest(effect):
+            self._pending_frame_count -= 1
+            self._release_hold_if_complete()
 
     def _release_hold_if_complete(self) -> None:
-        if self._has_started_hold and not (self.session.has_partial_changes or self._pending_frame_count):
-            self._has_started_hold = False
-            self._replica.delivery_hold.release(self)
+        if self.session.has_complete_changes and not self._pending_frame_count:
+            self._replica.backlog_hold.on_complete(self)
 
     async def _queue_ingest(self, effect: Ingest) -> None:
         async with self._ingest_slots, self._scheduler.ingest_slots:
@@ -436,8 +432,8 @@ class SessionDriver:
             await self._ingest(effect)
         self._pending_frame_count -= 1
 
-    async def _ingest(self, effect: Ingest) -> None:
-        """Commits received batches and acknowledges them once they are durable.
+    async def _ingest(self, effect: Ingest) -> bool:
+        """Commits received batches and acknowledges them once they are durable. Returns False if that has failed.
 
         A sequence gap closes the session, so that the next handshake exchanges positions again.
         """
@@ -459,7 +455,7 @@ class SessionDriver:
                 commit_result = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to commit received events: {error}")
-            return
+            return False
         streams = [stream_from_message(batch.stream) for batch in effect.batches]
         for stream, batch, result in zip(streams, effect.batches, commit_result.value, strict=True):
             if result not in (ReceiveResult.ACCEPTED, ReceiveResult.DUPLICATE, ReceiveResult.GAP):
@@ -471,8 +467,9 @@ class SessionDriver:
                     self._schedule_wake()
             elif result is ReceiveResult.GAP and stream not in self._quarantined_streams:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
-                return
+                return False
         self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
+        return True
 
     async def _commit(
         self, receive: Callable[[Proposal], list[ReceiveResult]], traceparent: str

@@ -76,7 +76,9 @@ class SyncSession:
         self.peer_hello = sync_pb2.Hello()
         self.peer_in_sync = False
         #: Whether the parent has announced more control events, which may withdraw those received so far.
-        self.has_partial_changes = False
+        self._has_partial_changes = False
+        #: Whether the parent has confirmed in this session that no such events follow.
+        self.has_complete_changes = False
         #: Set by the driver while it is fetching an SBOM, which keeps this side from reporting that it is in sync.
         self.is_fetching = False
         #: The data categories that the parent is currently throttling.
@@ -377,7 +379,8 @@ class SyncSession:
             self.heartbeats.handle_heartbeat(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
-                self.has_partial_changes &= frame.heartbeat.is_partial
+                if self.peer_role is PeerRole.PARENT and not frame.heartbeat.is_partial:
+                    self._has_partial_changes, self.has_complete_changes = False, True
                 self._replay.release()
             return self._close_if_in_sync(now_ms)
         if kind == "state_report" and self._verification is not None:
@@ -472,7 +475,7 @@ class SyncSession:
         if not received_batches:
             raise PeerError("the peer sent an empty event frame")
         if self.peer_role is PeerRole.PARENT and has_control_events(batches):
-            self.has_partial_changes = batches.is_partial
+            self._has_partial_changes, self.has_complete_changes = batches.is_partial, not batches.is_partial
         size_bytes = sum(sum(map(len, batch.events[:])) for _, batch in received_batches)
         self._credit.record_received(size_bytes)
         accepted_batches = self._intake.admit_batches(received_batches, now_ms)
@@ -484,7 +487,7 @@ class SyncSession:
             self._replay.release()
         if not accepted_batches:
             return self.on_ingested((), size_bytes, now_ms)
-        return [Ingest([batch for _, batch in accepted_batches], size_bytes, self.has_partial_changes)]
+        return [Ingest([batch for _, batch in accepted_batches], size_bytes, self._has_partial_changes)]
 
     def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""

@@ -11,7 +11,9 @@ from controller.fleet.commands.deliverer import Deliverer, Effect, SendCommand
 from controller.replica import delivery_hold
 from controller.sync.bundle import importer
 from controller.sync.driver import SessionDriver
+from federation.errors import InvalidWrite
 from federation.sync import outbox
+from federation.sync.effects import Ingest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller
 from tests.fleet.sites import Daemon, Sites
 
@@ -77,6 +79,78 @@ def test_a_reconnected_zone_skips_a_cancelled_command(
     sites.wait(RECONNECT_TIME_S + 10)
 
     assert_only_a_new_command_is_sent(sites, zone, node, sent)
+
+
+def interrupt_backlog(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> tuple[Controller, Daemon]:
+    """Disconnects a zone that has received a command, but not its cancellation. Returns the zone and its node."""
+    root, zone = sites.fleet.root, sites.fleet.add_controller("zone")
+    node = sites.add_node("n1", zone)
+    sites.fleet.partition(zone)
+    sites.wait(30)
+    command_id = restart(root, node)
+    root.ctl("command cancel --reason mistake", command_id)
+    ingest = SessionDriver._ingest  # noqa: SLF001 wrapped below
+
+    async def stall_at_cancellation(self: SessionDriver, effect: Ingest) -> bool:
+        if "mistake" in str(effect.batches):
+            await asyncio.Event().wait()
+        return await ingest(self, effect)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SessionDriver, "_ingest", stall_at_cancellation)
+        sites.fleet.heal(zone)
+        sites.wait_until(lambda: command_id in zone.ctl("get commands -o json").out, step_s=1)
+        sites.fleet.partition(zone)
+    return zone, node
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_zone_skips_a_cancelled_command_if_its_link_fails_during_the_backlog(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
+    zone, node = interrupt_backlog(sites, monkeypatch)
+    if is_restarted:
+        zone.restart()
+    sites.wait(60)
+    slow_down(monkeypatch, SessionDriver, "_commit")
+
+    sites.fleet.heal(zone)
+    sites.wait(RECONNECT_TIME_S + 10)
+
+    assert_only_a_new_command_is_sent(sites, zone, node, sent)
+
+
+def test_a_zone_whose_link_stays_down_resumes_its_own_commands(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery_hold, "HOLD_TIMEOUT_S", 60)
+    zone, node = interrupt_backlog(sites, monkeypatch)
+    command_id = restart(zone, node)
+    sites.wait_until(lambda: command_id in sent, timeout_s=100)
+
+    sites.wait(10)
+    zone.restart()
+    command_id = restart(zone, node)
+    sites.wait_until(lambda: command_id in sent, timeout_s=40)
+
+
+def test_a_link_that_keeps_failing_does_not_hold_commands_for_ever(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery_hold, "HOLD_TIMEOUT_S", 60)
+    zone, node = interrupt_backlog(sites, monkeypatch)
+    command_id = restart(zone, node)
+    for number in range(2):
+        sites.ctl(f"create policy global/p{number} --node-tag none --version sip=2.0 --yes")
+
+    async def fail_to_commit(*_: Any) -> None:
+        raise InvalidWrite("the frame was lost")
+
+    monkeypatch.setattr(SessionDriver, "_commit", fail_to_commit)
+    sites.fleet.heal(zone)
+    sites.wait(30)
+    assert not sent
+    sites.wait_until(lambda: command_id in sent, timeout_s=70)
 
 
 def test_a_sites_connected_zone_skips_a_cancelled_command(
