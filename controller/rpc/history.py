@@ -43,7 +43,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
-from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, PEER_LINK, SUPPLY_POLICY
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, LOG_ROLLED_BACK, PEER_LINK, SUPPLY_POLICY
 from federation.events.causality import has_seen
 from federation.events.chain import is_pruned
 from federation.events.codec import Write, stream_from_message
@@ -354,12 +354,13 @@ async def _build_view(
                 await asyncio.sleep(0)
         own_path = state.authority.get_path(replica.config.controller.domain) or ()
         for domain in {*domains, *own_path}:
+            optional_keys: list[Key] = [limit_ack_key(domain), get_build_key(domain)]
             for peer in state.iter_subjects(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
                 siblings[key] = await read_past_siblings(reader, key, time_ms)
-            optional_keys: list[Key] = [limit_ack_key(domain), get_build_key(domain)]
+                optional_keys.append(Key(domain, peer, LOG_ROLLED_BACK))
             for key in filter(state.siblings, optional_keys):
-                # If retention has removed the value, drift is dated by its gauges, or the version is unknown.
+                # If retention has removed the value, drift is dated by gauges, or the version or restore is unknown.
                 missing_before = reader.missing_count
                 values = await read_past_siblings(reader, key, time_ms)
                 siblings[key] = values if reader.missing_count == missing_before else ()

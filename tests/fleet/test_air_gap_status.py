@@ -285,6 +285,7 @@ def test_a_restored_site_confirms_no_node_until_it_has_recovered(fleet: Fleet, r
         assert confirmed_s - 60 < controller.node("pump-2").as_of_time.seconds <= confirmed_s
         assert "Last data written 24h ago: 2 of 2 nodes healthy" in headline(controller)
 
+    during_recovery = {"seconds": int(time.time())}
     region.send_bundle(island)
     fleet.advance(seconds=30)
     island.send_bundle(region)
@@ -293,6 +294,8 @@ def test_a_restored_site_confirms_no_node_until_it_has_recovered(fleet: Fleet, r
     for controller in (root, region):
         assert controller.node("pump-2").as_of_time.seconds > time.time() - 60
         assert "1 of 2 nodes healthy" in headline(controller)
+        past_node = controller.node("pump-2", as_of_time=during_recovery)
+        assert confirmed_s - 60 < past_node.as_of_time.seconds <= confirmed_s
 
 
 def test_a_link_that_became_manual_is_calm(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
