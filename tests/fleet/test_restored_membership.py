@@ -147,7 +147,9 @@ def test_a_restored_root_does_not_reuse_the_id_of_a_lost_child(fleet: Fleet, exc
     root.confirm_membership()
     for command in commands:
         assert "ALREADY_EXISTS" in root.ctl(command, code=ExitCode.CONFLICT).err
-    assert "different ID" in Controller(fleet, "stolen", root, host="new-host").install("join", token, code=1).err
+    join_error = Controller(fleet, "stolen", root, host="new-host").install("join", token, code=1).err
+    assert "different ID" in join_error
+    assert "--replace" not in join_error  # A replacement token needs a known domain.
     root.ctl(commands_that_create("unused", root)[0])
 
 

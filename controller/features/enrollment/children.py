@@ -197,11 +197,11 @@ class ChildJoinHandler:
         reason = id_conflict_reason(state, domain, get_controller_id_for_domain(domain), self._own_domain)
         reason = reason or lost_id_conflict_reason(self._replica, domain)
         if reason or proposal.siblings(authority_key(domain)):
+            hint = "create a token with a different ID"
+            if domain in state.authority.records and domain not in state.authority.retired:
+                hint += ", or a replacement token (--replace) if this host is rebuilding that domain"
             raise EnrollmentRejected(
-                "ENROLLMENT_NAME_TAKEN",
-                f"{reason or f'domain {domain} is being created'}; create a token with a different "
-                "ID, or a replacement token (--replace) if this host is rebuilding that domain",
-                domain=domain,
+                "ENROLLMENT_NAME_TAKEN", f"{reason or f'domain {domain} is being created'}; {hint}", domain=domain
             )
         declaration = build_child_declaration(
             domain,
