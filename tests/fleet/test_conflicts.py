@@ -382,4 +382,4 @@ def test_a_losing_assignment_does_not_let_a_node_rejoin_a_paused_policy(sites: S
         sites.ctl("set node n2 --tag b")
     sites.wait(30)
 
-    assert (zone.node("n2").spec.tags, node.versions[-1]) == (["a"], "1.0")
+    assert (list(zone.node("n2").spec.tags), node.versions[-1]) == (["a"], "1.0")

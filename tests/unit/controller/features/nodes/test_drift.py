@@ -178,7 +178,7 @@ async def test_resumed_watch_reports_a_waiver_that_expired_meanwhile(root_with_d
 async def test_resumed_watch_reports_a_node_that_an_expired_waiver_left_out_of_date(root: Controller) -> None:
     await create_node(root, "waiting")
     await report(root, "waiting", components=running_app("1.0"))
-    spec = policy_pb2.PolicySpec(components={"app": {"target_version": "2.0"}}, strategy={"max_unavailable": 1})
+    spec = policy_pb2.PolicySpec(components=app("2.0"), strategy={"max_unavailable": 1})
     await root.stub.CreatePolicy(policy_pb2.CreatePolicyRequest(domain="global", policy_id="app", spec=spec))
     for field in ("components.app", "policy_version"):
         await root.stub.WaiveDrift(
