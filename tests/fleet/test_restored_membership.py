@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from controller.pki.signing import Ed25519Signer
+from federation.writes.membership_copies import MembershipCopies
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policy_versions
@@ -167,6 +168,72 @@ def test_a_restored_region_without_children_creates_domains_only_after_catching_
 
     reconnect(fleet, region)
     region.ctl(commands_that_create("unused", region)[0])
+
+
+def lose_revoked_child(fleet: Fleet, parent: Controller) -> None:
+    """Restores `parent` from a backup that lacks its revoked child `stolen`. Only the encrypted copies survive."""
+    backup = parent.back_up()
+    fleet.add_controller("stolen", parent).stop()
+    parent.ctl(f"federation revoke-controller stolen-control --reason {REASON}")
+    fleet.advance(seconds=JOIN_TIME_S)
+    parent.restore(backup)
+
+
+@pytest.mark.parametrize("is_revealed_late", [False, True])
+def test_a_restored_coordinator_does_not_move_a_zone_to_the_id_of_a_lost_child(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_revealed_late: bool
+) -> None:
+    root = fleet.root
+    fleet.add_controller("region", level="regional")
+    fleet.add_controller("zone")
+    move = "federation move zone --new-parent region --yes --wait-timeout 30s --as"
+    lose_revoked_child(fleet, root)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    if is_revealed_late:
+        with monkeypatch.context() as patch:
+            patch.setattr(MembershipCopies, "has_lost_exclusion", lambda *_: False)
+            root.ctl(move, "stolen", code=ExitCode.TIMEOUT)
+
+    root.confirm_membership()
+    fleet.advance(seconds=JOIN_TIME_S)
+
+    assert not is_revealed_late or "CANCELLED" in root.ctl("get move zone").out
+    assert "lost in a restore" in root.ctl(move, "stolen", code=ExitCode.CONFLICT).err
+    root.ctl(move, "unused")
+
+
+def test_a_restored_region_does_not_accept_a_move_to_the_id_of_a_lost_child(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_controller("honest", region)
+    fleet.add_controller("zone")
+    move = "federation move zone --new-parent region --yes --wait-timeout 30s --as"
+    fleet.partition(region)
+    lose_revoked_child(fleet, region)
+    reconnect(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    root.ctl(move, "stolen", code=ExitCode.TIMEOUT)
+
+    assert "lost in a restore" in root.ctl("get move zone").out
+    root.ctl("federation move zone --cancel")
+    root.ctl(move, "unused")
+
+
+def test_a_restored_region_without_children_accepts_a_move_only_after_its_recovery(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_controller("zone")
+    move = "federation move zone --new-parent region --as moved --yes --wait-timeout 30s"
+    monkeypatch.setattr("controller.fleet.recovery._has_caught_up", lambda *_: False)
+    region.restore(region.back_up())
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    root.ctl(move, code=ExitCode.TIMEOUT)
+
+    assert "cannot create domains" in root.ctl("get move zone").out
+    region.confirm_membership()
+    root.ctl(move)
 
 
 def test_a_lost_child_that_was_not_revoked_can_be_registered_again(fleet: Fleet) -> None:

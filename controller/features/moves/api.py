@@ -26,6 +26,7 @@ from controller.fleet.state_view import StateView
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.children import successor_id_conflict_reason
+from controller.replica.lost_domains import lost_id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, get_current_freshness
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
@@ -245,7 +246,8 @@ class MoveService(ServicePart):
                     f"{other_move.successor}; wait for that move to finish, or cancel it",
                     domain=other_move.source,
                 )
-        if reason := successor_id_conflict_reason(self._state, move):
+        lost_reason = lost_id_conflict_reason(self._replica, move.successor)
+        if reason := successor_id_conflict_reason(self._state, move) or lost_reason:
             raise AlreadyExists(reason, domain=move.successor, next_step=NEW_ID_HINT)
 
     def _find_blockers(

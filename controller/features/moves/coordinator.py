@@ -10,6 +10,7 @@ from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import summarize_names
+from controller.replica.lost_domains import lost_id_conflict_reason
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_REVOKED
@@ -65,6 +66,9 @@ class MoveCoordinator(Reconciler[int]):
             return None
         if is_recovering(self.state, self.replica.identity):
             return RETRY_S  # Peers may still return later steps, or the successor's retirement.
+        is_ordered = moves.MovePhase(move.phase) is moves.MovePhase.ORDERED
+        if is_ordered and (reason := lost_id_conflict_reason(self.replica, move.successor)):
+            return partial(self._cancel, move=move, reason=reason)
         if moves.is_moving_nodes(self.state, move):
             pending_nodes = await scan_nodes(
                 self.state, move.source, lambda scan, subjects: find_nodes_to_move(self.state, scan, move, subjects)
@@ -79,6 +83,19 @@ class MoveCoordinator(Reconciler[int]):
         ):
             return RETRY_S
         return partial(self._advance, move=move)
+
+    def _cancel(self, proposal: Proposal, move: DomainMove, reason: str) -> None:
+        """Cancels a move that was started in recovery mode, before a peer revealed that its successor ID is taken."""
+        current_move = moves.reload_move(self.state, move)
+        if current_move.phase == move.phase:
+            moves.advance(proposal, current_move, moves.MoveTrigger.CANCEL)
+            record = audit_pb2.AuditRecord(
+                action="move.cancelled",
+                resource=f"domains/{move.source}",
+                message=reason,
+                details={"parent": move.parent, "successor": move.successor},
+            )
+            self.audit(proposal, move.ancestor, record)
 
     def _move_nodes(self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]) -> PendingWrite | None:
         """Copies a batch of nodes to the successor domain. Returns a follow-up write if nodes remain."""
