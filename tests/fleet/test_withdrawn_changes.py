@@ -134,6 +134,20 @@ def test_a_zone_whose_link_stays_down_resumes_its_own_commands(
     sites.wait_until(lambda: command_id in sent, timeout_s=40)
 
 
+def test_a_zone_that_keeps_restarting_does_not_hold_commands_for_ever(
+    sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery_hold, "HOLD_TIMEOUT_S", 60)
+    zone, node = interrupt_backlog(sites, monkeypatch)
+    command_id = restart(zone, node)
+
+    for _ in range(3):
+        zone.restart()
+        sites.wait(45)
+
+    assert command_id in sent
+
+
 def test_a_link_that_keeps_failing_does_not_hold_commands_for_ever(
     sites: Sites, sent: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
