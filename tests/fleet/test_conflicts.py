@@ -18,7 +18,6 @@ from souverix.v1 import conflict_pb2, node_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries, open_conflicts
-from tests.fleet.sites import Daemon, Sites
 
 
 @pytest.fixture
@@ -325,61 +324,3 @@ def test_retry_of_an_autonomous_write_is_reported_as_unconfirmed(fleet: Fleet, z
     fleet.advance(seconds=20)
     request = node_pb2.UpdateNodeRequest(node={"name": "nodes/n1", "spec": {"region": "x"}}, request_id="once")
     assert [zone.api.UpdateNode(request).receipt.unconfirmed for _ in range(2)] == [True, True]
-
-
-def add_tagged_node(sites: Sites, zone: Controller) -> Daemon:
-    """Adds the node n2 with the tag `a`, and a paused policy for each of the tags `a` and `b`."""
-    sites.ctl("delete policy zone/sip --yes")
-    sites.ctl("create policy global/base --version sip=1.0 --yes")
-    node = sites.add_node("n2", zone)
-    sites.ctl("set node n2 --tag a")
-    for tag, version in (("a", "2.0"), ("b", "3.0")):
-        sites.ctl(f"create policy zone/{tag} --node-tag {tag} --version sip={version} --soak-time 1s --yes")
-    sites.wait_until(lambda: sites.get_state("zone/a") == sites.get_state("zone/b") == "COMPLETED")
-    for tag in ("a", "b"):
-        sites.ctl(f"rollout pause zone/{tag} --reason test")
-    assert node.versions[-1] == "2.0"
-    return node
-
-
-@pytest.mark.parametrize(
-    ("command", "at_root", "at_zone"),
-    [("set node n2", "--tag b", "--label shelf=2"), ("set desired-state n2", "--policy b", "--config sip:port=1")],
-)
-def test_a_losing_change_does_not_take_a_node_out_of_its_policy(
-    sites: Sites, zone: Controller, command: str, at_root: str, at_zone: str
-) -> None:
-    node = add_tagged_node(sites, zone)
-
-    diverge(sites.fleet, zone, command, at_root, at_zone)
-    sites.wait(30)
-
-    assert node.versions[-1] == "2.0"
-
-
-def test_a_node_returns_to_its_policy_if_the_change_that_it_followed_loses(sites: Sites, zone: Controller) -> None:
-    node = add_tagged_node(sites, zone)
-
-    with partitioned(sites.fleet, zone):
-        zone.ctl("set node n2 --tag b")
-        sites.wait_until(lambda: node.versions[-1] == "3.0")
-        sites.ctl("label node n2 shelf=2")
-    sites.wait(30)
-
-    assert node.versions[-2:] == ["3.0", "2.0"]
-
-
-def test_a_losing_assignment_does_not_let_a_node_rejoin_a_paused_policy(sites: Sites, zone: Controller) -> None:
-    node = add_tagged_node(sites, zone)
-    sites.ctl("set domain zone --conflict-strategy master-wins")
-    for tag in ("b", "none"):
-        sites.ctl("set node n2 --tag", tag)
-    sites.wait_until(lambda: node.versions[-1] == "1.0")
-
-    with partitioned(sites.fleet, zone):
-        zone.ctl("set node n2 --tag a")
-        sites.wait(1)
-        sites.ctl("set node n2 --tag b")
-    sites.wait(30)
-
-    assert (list(zone.node("n2").spec.tags), node.versions[-1]) == (["a"], "1.0")

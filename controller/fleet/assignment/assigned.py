@@ -2,9 +2,6 @@
 
 A node without a pin for a policy is assigned the policy's baseline: its latest unstaged revision, if any. A pin that is
 older than the baseline is ignored. Unstaged policies therefore need no per-node writes.
-
-A pin is *dormant* if neither its revision nor the baseline selects the node. It takes effect again if the change that
-took the node out of the policy loses a conflict.
 """
 
 from __future__ import annotations
@@ -139,13 +136,7 @@ class AssignedNode:
     # Pins.
 
     def pinned_revision(self, policy: str) -> str:
-        """Returns the ID of the policy revision that is assigned to the node. A dormant pin is ignored."""
-        revision = self.recorded_revision(policy)
-        baseline = id_or_empty(self.assignments.histories[policy].baseline)
-        return baseline if self._is_equivalent(policy, revision, baseline) else revision
-
-    def recorded_revision(self, policy: str) -> str:
-        """Returns the ID of the policy revision that `record` names, whether or not that revision selects the node."""
+        """Returns the ID of the policy revision that is assigned to the node."""
         history = self.assignments.histories[policy]
         pin, baseline = self.record.pins.get(policy, ""), history.baseline
         if not (pin and history.is_staged):

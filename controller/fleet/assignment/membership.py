@@ -5,9 +5,6 @@ pauses, and is part of the same commit as the change to the node, so a partial s
 
 The exception is a running node that a retag adds to a policy. That node is serving, so it starts without a revision,
 and the rollout updates it in a step like any other late node: in wave order, within the budget, and counting a failure.
-
-A node that leaves a policy keeps a dormant pin. For example, one controller replaces a node's tag while another adds a
-label. If the label wins the conflict, the node has its old tag again, and no commit is there to assign a revision.
 """
 
 from __future__ import annotations
@@ -70,16 +67,16 @@ def reassign_on_change(
 
     def needs_stable(policy: str) -> bool:
         # The enclosed block changed the pin itself, by copying a late write.
-        if node.recorded_revision(policy) != old_node.recorded_revision(policy):
+        if node.pinned_revision(policy) != old_node.pinned_revision(policy):
             return False
         return is_new or _selection_flags(node, policy, old_node) != selection[policy]
 
     changed_policies = list(filter(needs_stable, assignments.staged))
-    pin_stable(node, [policy for policy in changed_policies if not _has_left(node, policy)])
+    pin_stable(node, changed_policies)
     if is_running and changed_policies:
         for policy in _find_additions(old_policies, node.effective.policies):
             if policy in changed_policies:
-                _withhold(node, policy, drafted_record.pins.get(policy, ""))
+                node.unpin(policy)
     if node.record != drafted_record and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
 
@@ -213,21 +210,6 @@ def _rename_policies(record: Assignment, source: str, successor: str) -> None:
         step.source = step.source.replace(old_prefix, new_prefix)
 
 
-def _has_left(node: AssignedNode, policy: str) -> bool:
-    """Returns whether none of a policy's recorded, baseline and stable revisions selects the node."""
-    history = node.assignments.histories[policy]
-    revisions = (node.recorded_revision(policy), id_or_empty(history.baseline), id_or_empty(history.stable))
-    return not any(node.is_selected_by(policy, revision) for revision in revisions)
-
-
-def _withhold(node: AssignedNode, policy: str, dormant_pin: str) -> None:
-    """Leaves the node without a revision of a policy, even if a concurrent assignment still has `dormant_pin`."""
-    node.unpin(policy)
-    if dormant_pin and policy not in node.record.pins:
-        node.record.pins[policy] = EXCLUSION_PREFIX + dormant_pin.removeprefix(EXCLUSION_PREFIX)
-        node.update_revision_times()
-
-
 def _find_additions(old_policies: Sequence[PolicyAtRevision], new_policies: Sequence[PolicyAtRevision]) -> list[str]:
     """Returns the names of the policies that start to apply to a node, unless they replace one that stops applying.
 
@@ -249,16 +231,12 @@ def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) ->
     """Returns whether `node` is selected by each of the revisions that `old_node` is at, and by the stable revision.
 
     `old_node` is the same node before the change. The target revision is checked too, because a node that the target
-    does not select can be at that revision without having a pin. So is a dormant pin, which must not take effect.
+    does not select can be at that revision without having a pin.
     """
     history = node.assignments.histories[policy]
     old_revisions = [
         revision
-        for revision in (
-            old_node.recorded_revision(policy),
-            old_node.pinned_revision(policy),
-            id_or_empty(history.target),
-        )
+        for revision in (old_node.pinned_revision(policy), id_or_empty(history.target))
         if old_node.is_at_revision(policy, revision)
     ]
     return [node.is_selected_by(policy, revision) for revision in (*old_revisions, id_or_empty(history.stable))]

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 from controller.fleet.assignment.states import AWAITING_RESULT, IN_PROGRESS, UNAVAILABLE, UNSUCCESSFUL_PHASES, StepPhase
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.decisions import RolloutId
 from controller.fleet.state_view import StateView, committed_state
-from federation.events.aspects import DESIRED_STATE, NODE_ASSIGNMENT, NODE_SPEC, PLACEMENT, POLICY_REVISION
-from federation.events.codec import Write
+from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT, POLICY_REVISION
 from federation.events.identifiers import Key, StreamId
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_field_name
@@ -40,18 +39,12 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
     """Returns a copy of the assignment of a node ("nodes/{id}"), which is empty if none was written.
 
     Concurrent records are merged, because a zone can start a step before it learns that the node has moved. For each
-    policy, the record with the most recent step supplies both the step and the pin. Otherwise, a record that was
-    written for the node's current tags or named policy takes precedence, and then the latest record.
+    policy, the record with the most recent step supplies both the step and the pin.
     """
     siblings = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
         return _normalize_states(siblings[0].body()) if siblings else Assignment()
-    declarations = [
-        state_view.winner(Key(domain, subject, NODE_SPEC)),
-        state_view.winner(Key(domain, subject, DESIRED_STATE)),
-    ]
-    writes = sorted(siblings, key=lambda write: (_follows_any(write, declarations), write.hlc, write.dot))
-    records = [write.body() for write in writes]
+    records = [write.body() for write in sorted(siblings, key=lambda write: (write.hlc, write.dot))]
     merged_record = Assignment(generation=max(record.generation for record in records))
     latest_steps: dict[str, Step] = {}
     for record in records:
@@ -75,16 +68,6 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
             if revision_id in record.revision_times_ms:
                 merged_record.revision_times_ms[revision_id] = record.revision_times_ms[revision_id]
     return _normalize_states(merged_record)
-
-
-def _follows_any(assignment: Write[Any], declarations: Iterable[Write[Any] | None]) -> bool:
-    """Returns whether the author of one of `declarations` went on to write `assignment` at the same controller."""
-    return any(
-        write is not None
-        and (write.origin, write.principal) == (assignment.origin, assignment.principal)
-        and write.sequence < assignment.sequence
-        for write in declarations
-    )
 
 
 def list_named_revisions(record: Assignment) -> list[tuple[str, str]]:

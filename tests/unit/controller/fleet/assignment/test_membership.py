@@ -92,19 +92,6 @@ def test_a_policy_that_replaces_another_assigns_its_stable_revision_at_once() ->
     assert site.delivered() == V2
 
 
-def test_a_tag_does_not_bring_back_the_revision_that_a_node_has_left() -> None:
-    site = site_on_stable_revision()
-    site.edit(V2, "trial", tags=["trial"])
-    site.promote("trial")
-    site.retag("trial")
-    site.step("trial")
-    site.retag()
-    site.edit(V3, "trial", tags=["lab"])
-    site.promote("trial")
-    site.retag("trial")
-    assert site.node.rendered.components == V1
-
-
 def test_an_unrelated_tag_keeps_the_pin() -> None:
     site = site_during_update()
     site.retag("rack-1")
