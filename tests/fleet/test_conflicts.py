@@ -18,6 +18,7 @@ from souverix.v1 import conflict_pb2, node_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import audit_entries, open_conflicts
+from tests.fleet.sites import Daemon, Sites
 
 
 @pytest.fixture
@@ -324,3 +325,80 @@ def test_retry_of_an_autonomous_write_is_reported_as_unconfirmed(fleet: Fleet, z
     fleet.advance(seconds=20)
     request = node_pb2.UpdateNodeRequest(node={"name": "nodes/n1", "spec": {"region": "x"}}, request_id="once")
     assert [zone.api.UpdateNode(request).receipt.unconfirmed for _ in range(2)] == [True, True]
+
+
+@pytest.fixture
+def tagged_node(sites: Sites, zone: Controller) -> Daemon:
+    """The node n2, which runs version 2.0 while it has the tag `trial`, and version 1.0 otherwise."""
+    sites.ctl("delete policy zone/sip --yes")
+    sites.ctl("create policy global/base --version sip=1.0 --yes")
+    node = sites.add_node("n2", zone)
+    sites.ctl("set node n2 --tag trial")
+    sites.ctl("create policy zone/trial --node-tag trial --version sip=2.0 --soak-time 1s --yes")
+    sites.wait_until(lambda: sites.get_state("zone/trial") == "COMPLETED")
+    return node
+
+
+def leave_trial(sites: Sites, zone: Controller, node: Daemon) -> None:
+    zone.ctl("set node n2 --tag none")
+    sites.wait_until(lambda: node.version == "1.0")
+
+
+def test_a_losing_retag_does_not_bring_back_an_aborted_revision(
+    sites: Sites, zone: Controller, tagged_node: Daemon
+) -> None:
+    sites.ctl("set policy zone/trial --version sip=2.5 --soak-time 1h --max-unavailable 1 --yes")
+    sites.wait_until(lambda: tagged_node.version == "2.5")
+    sites.wait(15)
+    other_node = sites.add_node("n3", zone)
+
+    with partitioned(sites.fleet, zone):
+        leave_trial(sites, zone, tagged_node)
+        # The rollback of n3 will occupy the only slot, so n2 cannot start a step.
+        zone.ctl("set node n3 --tag trial")
+        sites.wait_until(lambda: other_node.version == "2.5")
+        zone.ctl("rollout abort zone/trial --reason test")
+        sites.wait(60)
+        sites.ctl("label node n2 shelf=2")
+    sites.wait(180)
+
+    assert (zone.node("n2").spec.tags, tagged_node.versions) == (["trial"], ["2.0", "2.5", "1.0"])
+
+
+def test_a_concurrent_step_does_not_bring_back_the_revision_that_a_node_has_left(
+    sites: Sites, zone: Controller, tagged_node: Daemon
+) -> None:
+    leave_trial(sites, zone, tagged_node)
+    sites.ctl("set policy zone/trial --version sip=2.1 --yes")
+    sites.wait_until(lambda: sites.get_state("zone/trial") == "COMPLETED")
+    sites.ctl("rollout pause zone/trial --reason test")
+
+    with partitioned(sites.fleet, zone):
+        sites.ctl("set node n2 --tag trial")
+        sites.ctl("label node n2 shelf=2")
+        zone.ctl("create policy zone/port --config sip:port=1 --soak-time 1s --yes")
+        sites.wait(40)
+    sites.wait(180)
+
+    assert (zone.node("n2").spec.tags, tagged_node.version) == (["trial"], "1.0")
+
+
+def test_a_label_after_a_conflict_does_not_let_a_node_rejoin_a_paused_policy(
+    sites: Sites, zone: Controller, tagged_node: Daemon
+) -> None:
+    sites.ctl("create policy zone/other --node-tag other --version sip=3.0 --soak-time 1s --yes")
+    sites.wait_until(lambda: sites.get_state("zone/other") == "COMPLETED")
+    for policy in ("trial", "other"):
+        sites.ctl(f"rollout pause zone/{policy} --reason test")
+    sites.ctl("set domain zone --conflict-strategy master-wins")
+    sites.ctl("set node n2 --tag other")
+    leave_trial(sites, zone, tagged_node)
+
+    with partitioned(sites.fleet, zone):
+        zone.ctl("set node n2 --tag trial")
+        sites.wait(1)
+        sites.ctl("set node n2 --tag other")
+    zone.ctl("label node n2 shelf=2")
+    sites.wait(180)
+
+    assert (zone.node("n2").spec.tags, tagged_node.version) == (["trial"], "1.0")
