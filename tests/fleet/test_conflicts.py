@@ -362,7 +362,7 @@ def test_a_losing_retag_does_not_bring_back_an_aborted_revision(
         sites.ctl("label node n2 shelf=2")
     sites.wait(180)
 
-    assert (zone.node("n2").spec.tags, tagged_node.versions) == (["trial"], ["2.0", "2.5", "1.0"])
+    assert (list(zone.node("n2").spec.tags), tagged_node.versions) == (["trial"], ["2.0", "2.5", "1.0"])
 
 
 def test_a_concurrent_step_does_not_bring_back_the_revision_that_a_node_has_left(
@@ -380,7 +380,7 @@ def test_a_concurrent_step_does_not_bring_back_the_revision_that_a_node_has_left
         sites.wait(40)
     sites.wait(180)
 
-    assert (zone.node("n2").spec.tags, tagged_node.version) == (["trial"], "1.0")
+    assert (list(zone.node("n2").spec.tags), tagged_node.version) == (["trial"], "1.0")
 
 
 def test_a_label_after_a_conflict_does_not_let_a_node_rejoin_a_paused_policy(
@@ -401,4 +401,4 @@ def test_a_label_after_a_conflict_does_not_let_a_node_rejoin_a_paused_policy(
     zone.ctl("label node n2 shelf=2")
     sites.wait(180)
 
-    assert (zone.node("n2").spec.tags, tagged_node.version) == (["trial"], "1.0")
+    assert (list(zone.node("n2").spec.tags), tagged_node.version) == (["trial"], "1.0")
