@@ -250,6 +250,25 @@ def test_a_lost_child_that_was_not_revoked_can_be_registered_again(fleet: Fleet)
     root.ctl(register)
 
 
+@pytest.mark.parametrize("witness", ["sibling", "grant"])
+def test_a_new_domain_does_not_take_the_id_of_a_child_that_awaits_admission(fleet: Fleet, witness: str) -> None:
+    root, sibling = fleet.root, fleet.add_controller("sibling")
+    backup = root.back_up()
+    zone = fleet.add_controller("zone")
+    fleet.advance(seconds=JOIN_TIME_S)
+    fleet.partition(zone if witness == "sibling" else sibling)
+    root.restore(backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    root.confirm_membership()
+
+    assert "--admit zone-control" in root.ctl("create domain zone --parent global", code=ExitCode.CONFLICT).err
+
+    reconnect(fleet, zone)
+    root.ctl("federation confirm-membership --admit zone-control --reason test --yes")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert is_syncing(fleet, root, zone)
+
+
 def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_controller("zone")

@@ -23,6 +23,6 @@ def install(host: Host) -> None:
     host.run_on_leader(counts, needs_signing_key=False)
     host.run_on_leader(NameCollisionReconciler(replica))
     host.run_always(ConfigMismatchReporter(replica))
-    domains = DomainMethods(replica, peers, lags, counts, host.pending_changes)
+    domains = DomainMethods(replica, peers, lags, counts, host.pending_changes, host.links.grants)
     host.provide(DomainSource(domains.create_reader))
     host.serve(domain_pb2, domains, DomainGovernance(replica), ChildRegistration(replica), DomainLags(replica, lags))

@@ -50,6 +50,7 @@ from controller.rpc.watches import Watch, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.bundle.pending_changes import PendingChanges
 from controller.sync.peer_view import PeerView
+from controller.sync.pending_grants import PendingGrants, admit_command, find_lost_children
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.state.applied import AppliedCommit
@@ -208,9 +209,11 @@ class DomainMethods(ServicePart):
         lags: LagRecorder,
         counts: NodeCountRecorder,
         pending_changes: PendingChanges | None = None,
+        grants: PendingGrants | None = None,
     ) -> None:
         super().__init__(replica)
         self._pending_changes = pending_changes
+        self._grants = grants
         self._peers = peers
         self._lags = lags
         self._counts = counts
@@ -334,12 +337,25 @@ class DomainMethods(ServicePart):
             check_domain(context.proposal, parent)
             require_unused_domain_id(context.proposal, domain, parent)
             require_no_lost_domain(self._replica, domain)
+            self._require_no_lost_child(domain)
             check_depth_limit(self._state, parent)
             term = self._state.authority.get_term(parent)
             autonomy = self._state.authority.records[parent].autonomy
             declare_domain(context.write, replace(declaration, autonomy=autonomy), term, context.proposal.wall_ms)
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
+
+    def _require_no_lost_child(self, domain: str) -> None:
+        """Raises `AlreadyExists` if `domain` is the ID of a lost child, which could then never be admitted."""
+        controllers = {child.domain: child.controller for child in find_lost_children(self._replica)}
+        if self._grants is not None:
+            controllers |= {grant.domain: controller for controller, grant in self._grants.pending().items()}
+        if controller := controllers.get(domain):
+            raise AlreadyExists(
+                f"domain {domain} is an existing child, but this controller lost its membership in a restore",
+                subject=f"domains/{domain}",
+                next_step=f"to readmit the child and keep its data, run: {admit_command(controller)}",
+            )
 
     async def update_domain(
         self, request: domain_pb2.UpdateDomainRequest, caller: Caller
