@@ -235,8 +235,8 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
         click.echo(
             "existing join tokens are no longer valid\ncertificates and roles that were revoked "
             "after the backup are valid again until the revocation is recovered from a peer\nif the "
-            "controller has children, it starts in recovery mode, and rejects new domain secrets and "
-            f"new controllers until {catch_up}you confirm the membership. Review it with:\n  "
+            "controller has children, it starts in recovery mode, and rejects new domains, controllers and "
+            f"domain secrets until {catch_up}you confirm the membership. Review it with:\n  "
             f"{PREVIEW_COMMAND}\nuntil then, adding users, roles, replicas or controllers requires the "
             "restore proof, as does the confirmation. Once the controller is running, print it with:\n  "
             "souverix-controller restore --print-proof --config FILE"

@@ -14,11 +14,13 @@ def require_known_domain_ids(replica: Replica) -> None:
     """Raises `InRecoveryMode` if peers may still return domains that this controller lost in a restore."""
     if may_lack_own_events(replica.state, replica.identity):
         controller = replica.identity.controller
+        has_parent = len(replica.state.authority.get_path(replica.identity.domain) or ()) > 1
+        catch_up = f"let {controller} catch up with its parent, or " if has_parent else ""
         raise InRecoveryMode(
             f"{controller} cannot create domains until it has recovered from its restore, because the backup may lack "
             "domain IDs that are already in use",
             controller=controller,
-            next_step=f"let {controller} catch up with its parent, or confirm the membership: {PREVIEW_COMMAND}",
+            next_step=f"{catch_up}review and confirm the membership: {PREVIEW_COMMAND}",
         )
 
 

@@ -142,7 +142,9 @@ def test_a_restored_root_does_not_reuse_the_id_of_a_lost_child(fleet: Fleet, exc
     token, commands = root.create_token("--child", "stolen"), commands_that_create("stolen", root)
 
     for command in commands:
-        assert "confirm-membership" in root.ctl(command, code=ExitCode.CONFLICT).err
+        error = root.ctl(command, code=ExitCode.CONFLICT).err
+        assert "confirm-membership" in error
+        assert "its parent" not in error
 
     reconnect(fleet, honest)
     root.confirm_membership()

@@ -270,7 +270,7 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         Severity.CRITICAL,
         since_ms,
         f"{record.controller} was restored from a backup and may trust controllers that have since "
-        f"been removed. It rejects new domain secrets and new controllers until {catch_up_clause}an "
+        f"been removed. It rejects new domains, controllers and domain secrets until {catch_up_clause}an "
         "administrator confirms its membership list with the restore proof",
         recovery.PREVIEW_COMMAND,
     )
