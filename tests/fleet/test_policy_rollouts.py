@@ -289,6 +289,12 @@ def add_overriding_policy(repository: Repository, **strategy: Any) -> None:
     repository.commit({}, "unrelated", components=None, strategy=None)
 
 
+def test_a_retry_says_that_its_revision_needs_approval(repository: Repository) -> None:
+    assert "approve" not in repository.ctl("rollout retry global/sip").err
+    repository.ctl("set domain global --requires-approval --yes")
+    assert "souverixctl rollout approve global/sip" in repository.ctl("rollout retry global/sip").err
+
+
 def test_prunes_ignore_a_precedence_that_awaits_approval(repository: Repository, nodes: list[Host]) -> None:
     add_overriding_policy(repository, needsApproval=True)
     assert "global/hotfix: waiting to prune until global/sip is complete" in repository.apply().err

@@ -251,6 +251,8 @@ def _add_control_command(verb: str, outcome: str, help_text: str, local_help: st
             )
         else:
             present_write(session, reply, f"rollout {short_name} {outcome} (revision {reply.revision})")
+            if verb == "retry" and reply.rollout.awaits_approval:
+                session.output.warn(f"another user must approve the revision: souverixctl rollout approve {short_name}")
         if verb in ("pause", "abort"):
             _warn_about_partitions(session, name)
         elif verb != "approve":
