@@ -523,3 +523,15 @@ def test_a_watch_reports_a_finished_rollout_without_a_strategy_as_released(fleet
     watched = fleet.root.watch("get rollouts", meanwhile=repository.apply)
 
     assert watched.splitlines()[-1].split()[:2] == ["released", "global/sip"]
+
+
+def test_an_undo_that_awaits_approval_is_not_described_as_aborted(repository: Repository) -> None:
+    repository.commit({"expires": 300})
+    repository.apply()
+    repository.ctl("rollout abort global/sip")
+    assert "aborted by" in repository.ctl("rollout status global/sip").out
+    repository.ctl("set domain global --requires-approval --yes")
+    repository.ctl("rollout undo global/sip --yes")
+    (rollout,) = repository.ctl("get rollouts -o json").json["rollouts"]
+    assert "must approve" in rollout["reason"]
+    assert "aborted" not in rollout["reason"]

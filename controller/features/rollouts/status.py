@@ -79,7 +79,8 @@ def _build_owner_status(state_view: StateView, rollout: Rollout) -> rollout_pb2.
     owner_record = read_rollout_record(state_view, domain_rollout, domain_rollout.owner)
     approval_blocker = rollout.approval_blocker
     status.state, status.reason = _get_current_state(rollout, owner_record)
-    if (users := rollout.stopped_by) and status.state in AWAITING_USER:
+    is_stopped = status.state in (rollout_pb2.ROLLOUT_STATE_PAUSED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+    if (users := rollout.stopped_by) and is_stopped:
         status.reason = f"{status.reason} ({users})" if status.reason else users
     status.awaits_approval, status.complete = bool(approval_blocker), not (approval_blocker or rollout.is_staged)
     if status.HasField("strategy"):
