@@ -32,7 +32,7 @@ class StepObservation(enum.Enum):
 
     TARGET_RUNNING = "the node is updated and healthy"
     SOAKED = "the node stayed healthy for the soak time"
-    FELL_BACK = "the node rolled back to its previous version"
+    FELL_BACK = "the update failed, so the node kept its previous version"
     OVERRIDDEN = "another policy or an override superseded this update"
     ALREADY_FAILED = "the component had already failed before this update"
     DONE = "the node ran the command successfully"
