@@ -61,7 +61,11 @@ class StalledReplica(MemoryLink):
         elif not self._is_hung:
             super().begin(method, context)
             return
-        context.task = asyncio.create_task(asyncio.sleep(3600))
+        context.task = asyncio.create_task(self._wait_until_cancelled())
+
+    @staticmethod
+    async def _wait_until_cancelled() -> None:
+        await asyncio.Event().wait()
 
 
 def restart_with_controllers(host: Host, *addresses: str) -> None:
