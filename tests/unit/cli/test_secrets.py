@@ -70,7 +70,9 @@ async def test_secret_from_a_file_is_added_to_the_existing_document(
 async def test_a_marked_value_in_a_document_is_encrypted(
     serve: Serve, controller_with_node: ScriptedController, tmp_path: Path
 ) -> None:
-    (tmp_path / "n1.yaml").write_text("users: [{name: a, key: !secret 0123}]\n")
+    # Looks like a YAML number, and is too long to occur by chance in the random key ID or ciphertext.
+    secret = "0123456776543210"
+    (tmp_path / "n1.yaml").write_text(f"users: [{{name: a, key: !secret {secret}}}]\n")
     given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(controller_with_node))
     for command in (("set", "desired-state"), ("command", "apply-config")):
         result = await ctl(*command, "n1", *given)
@@ -81,8 +83,8 @@ async def test_a_marked_value_in_a_document_is_encrypted(
         declared.node.desired_state.components["app"].configuration,
         issued.action.apply_config.components["app"].document
     ):  # fmt: skip
-        assert "0123" not in str(sent)
-        assert in_clear(sent) == {"users": [{"name": "a", "key": "0123"}]}
+        assert secret not in str(sent)
+        assert in_clear(sent) == {"users": [{"name": "a", "key": secret}]}
 
 
 async def test_secret_for_multiple_nodes_is_rejected_with_a_hint(
