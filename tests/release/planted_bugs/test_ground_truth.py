@@ -35,7 +35,7 @@ class PlantedBug(NamedTuple):
     history: Callable[[World, int], None] = run_history
 
 
-def find_last_arrival_ms(state: FederationState, controller: str, *_: object) -> int:
+def find_last_arrival_ms(state: FederationState, controller: str, *_: object, **__: object) -> int:
     streams = (state.streams[stream] for stream in state.stream_directory.list_written_by(controller))
     return max((stream.index.commit_time_ms(stream.received) or 0 for stream in streams), default=0)
 
