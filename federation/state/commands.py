@@ -105,6 +105,9 @@ class CommandTable:
         self._store: SavedCommands | None = None
         self._unsaved: dict[str, dict[str, _Values]] = {}
         self._saving: dict[str, dict[str, _Values]] = {}
+        #: The names of deleted index rows that the store may still have, by group.
+        self._unsaved_removals: dict[str, set[str]] = {}
+        self._saving_removals: dict[str, set[str]] = {}
         #: The values that each (domain, subject) had before the current commit changed it.
         self._unindexed: dict[tuple[str, str], _Values] = {}
         #: The balances of unfinished commands, by domain and subject. A domain is loaded on first use.
@@ -194,7 +197,7 @@ class CommandTable:
             group = f"open {domain}"
             for position in _list_positions(subject, record):
                 if is_open:
-                    self._unsaved_balances.pop(format_row_key(group, position), None)
+                    self._unsaved_removals.get(group, set()).discard(position)
                     self._add_name(group, position)
                 else:
                     self._remove_name(group, position)
@@ -208,9 +211,8 @@ class CommandTable:
         )
 
     def _remove_name(self, group: str, name: str) -> None:
-        """Deletes an index row. Scans still return a saved row until the next checkpoint."""
         self._unsaved.get(group, {}).pop(name, None)
-        self._unsaved_balances[format_row_key(group, name)] = 0
+        self._unsaved_removals.setdefault(group, set()).add(name)
 
     def _add_name(self, group: str, name: str) -> None:
         self._unsaved.setdefault(group, {})[name] = {}
@@ -319,11 +321,13 @@ class CommandTable:
                 yield name
 
     def _iter_names(self, group: str, start: str = "") -> Iterator[str]:
-        changed = {*self._saving.get(group, {}), *self._unsaved.get(group, {})}
+        unsaved = self._unsaved.get(group, {})
+        changed = {*self._saving.get(group, {}), *unsaved}
+        removed = {*self._saving_removals.get(group, ()), *self._unsaved_removals.get(group, ())}.difference(unsaved)
         names = heapq.merge(
             sorted(name for name in changed if name >= start), (name for name, _ in self._scan_saved(group, start))
         )
-        return (name for name, _ in groupby(names))
+        return (name for name, _ in groupby(names) if name not in removed)
 
     def _scan_saved(self, group: str, start: str = "") -> Iterator[ListedRow]:
         return self._store.scan_commands(group, start) if self._store is not None else iter(())
@@ -333,7 +337,10 @@ class CommandTable:
     def take_unsaved(self) -> CommandRows:
         """Returns the changed rows, which any thread may read. Save them and call `mark_saved` before the next call."""
         self._saving, self._unsaved = self._unsaved, {}
+        self._saving_removals, self._unsaved_removals = self._unsaved_removals, {}
         balances, self._unsaved_balances = self._unsaved_balances, {}
+        for group, names in self._saving_removals.items():
+            balances.update((format_row_key(group, name), 0) for name in names)
         return CommandRows(self._saving, balances)
 
     def mark_saved(self) -> None:
@@ -342,7 +349,7 @@ class CommandTable:
             for name, aspects in rows.items():
                 if aspects:
                     self._add_to_cache(format_row_key(group, name), aspects)
-        self._saving, self._gap = {}, None
+        self._saving, self._saving_removals, self._gap = {}, {}, None
 
     def _load(self, key: RowKey) -> _Values:
         if key in self._cache:

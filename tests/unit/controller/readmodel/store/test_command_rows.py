@@ -252,7 +252,7 @@ def draft_changes(changes: list[Change], proposal: Proposal) -> None:
             proposal.write(domain, subject, DELIVERY, delivery, principal="a", context=context)
 
 
-def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_saved: bool) -> None:
+def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...]) -> None:
     commands, in_scope = state.table.commands, scope.__contains__
     for node in "xy":
         records = sorted(
@@ -276,7 +276,7 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
             assert position in commands.iter_by_state(in_scope, [count_field.number])
         if not view.done:
             assert position in indexed
-        elif is_saved and not any(view.name in commands.list_unfinished(domain) for domain in DOMAINS):
+        elif not any(view.name in commands.list_unfinished(domain) for domain in DOMAINS):
             assert position not in indexed
         assert list(commands.iter_by_state(in_scope, [DISPATCHED], position)) == [
             entry for entry in indexed if entry > position
@@ -299,7 +299,7 @@ async def check_filtered_lists(path: Path, steps: list[tuple[list[Change], bool]
                 replica = StoredState(path, log)
                 assert await replica.open() == log.controller.state.next_offset
             for scope in (DOMAINS, DOMAINS[:1], DOMAINS[1:]):
-                compare_lists_with_scan(replica.state, scope, restarts)
+                compare_lists_with_scan(replica.state, scope)
     finally:
         await replica.store.close()
 
@@ -322,10 +322,28 @@ COMMITS = st.sampled_from([ISSUE, FINISH, REOPEN]) | st.lists(CHANGES, min_size=
 @example([(ISSUE, True), (FINISH, False), (REOPEN, True), (FINISH[:1], True), (FINISH, True)])
 @example([(ISSUE, True), (FINISH, True), ([(DOMAINS[0], "a", ("x", FAILED), False)], True)])
 @example([(FINISH, False), (ISSUE[:1], True), (ISSUE[1:], True)])
+@example([(ISSUE, True), (FINISH, False), (ISSUE[:1], False)])
 @given(st.lists(st.tuples(COMMITS, st.booleans()), min_size=3, max_size=8))
 def test_filtered_lists_match_a_full_scan(steps: list[tuple[list[Change], bool]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(check_filtered_lists(Path(directory) / "store.sqlite", steps))
+
+
+@pytest.mark.parametrize(
+    ("saving", "unsaved", "open_count"), [([ISSUE], FINISH, 0), ([ISSUE, FINISH], REOPEN, 1)], ids=["finish", "reopen"]
+)
+async def test_state_index_is_current_during_a_checkpoint(
+    log: MemoryLog, saving: list[list[Change]], unsaved: list[Change], open_count: int
+) -> None:
+    commands = log.controller.state.table.commands
+    log.controller.declare("zone", ROOT)
+    for changes in saving:
+        log.controller.submit(partial(draft_changes, changes))
+    commands.take_unsaved()
+
+    log.controller.submit(partial(draft_changes, unsaved))
+
+    assert len(list(commands.iter_by_state(bool, [DISPATCHED]))) == open_count
 
 
 async def test_node_records_under_a_commands_name_do_not_damage_the_store(opened: StoredState, log: MemoryLog) -> None:
