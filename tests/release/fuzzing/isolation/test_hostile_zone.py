@@ -20,6 +20,7 @@ import random
 import sys
 import tempfile
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,12 @@ FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
 
 #: The controllers that the users of zone A call.
 CALLED = ("zone-a", "region", "global", "zone-b")
+
+#: The roles that no other role includes.
+INDEPENDENT_ROLES = (Role.LOG_READER, Role.PORT_FORWARDER)
+
+#: The roles that the admin of zone A may grant to the user "friend".
+ROLES_OF_FRIEND = (Role.DOMAIN_ADMIN, *INDEPENDENT_ROLES)
 
 #: The requirements that global can impose on all domains, each as a method and its request.
 DEMANDS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -188,8 +195,7 @@ class HostileZone(RuleBasedStateMachine):
     def reuse_the_id_of_a_domain(self, domain: str, parent: str) -> None:
         self._try("admin", "zone-a", "CreateDomain", domain_id=domain, spec={"parent": parent})
         self._try("admin", "zone-a", "CreateNode", domain=domain, node_id=f"in-{domain}")
-        spec = {"role": ROLES["admin"], "members": ["user:friend"]}
-        self._try("admin", "zone-a", "CreateRoleBinding", domain=domain, binding_id="one", spec=spec)
+        self.grant_to_friend(domain, Role.DOMAIN_ADMIN)
 
     @rule(who=writers, at=own_places)
     def restore_what_lost(self, who: str, at: str) -> None:
@@ -276,12 +282,13 @@ class HostileZone(RuleBasedStateMachine):
             grants = self._fleet.tree[at].replica.authorizer.grants()
             for who in (*ROLES, "friend"):
                 held = grants.for_principal(Principal(f"user:{who}"))
-                highest = self._highest.get(who, Role.DOMAIN_ADMIN)
-                assert all(highest.includes(binding.role) for binding in held), f"{who}'s rights have grown"
+                allowed = ROLES_OF_FRIEND if who == "friend" else (self._highest[who],)
+                for binding in held:
+                    assert any(role.includes(binding.role) for role in allowed), f"{who}'s rights have grown: {binding}"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
                 foreign = ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
-                for domain in foreign:
-                    assert not grants.has_role(Principal(f"user:{who}"), Role.VIEWER, domain)
+                for domain, role in product(foreign, (Role.VIEWER, *INDEPENDENT_ROLES)):
+                    assert not grants.has_role(Principal(f"user:{who}"), role, domain)
 
     def _check_rules_from_above(self) -> None:
         def ask(method: str, **fields: Any) -> Any:
@@ -309,6 +316,11 @@ class HostileZone(RuleBasedStateMachine):
         return [self._fleet.tree[domain].links.parent for domain in ("region", "zone-b")]
 
     # Calls.
+
+    def grant_to_friend(self, domain: str, role: Role) -> CallOutcome:
+        """Makes the admin of zone A grant a role to the user "friend"."""
+        spec = {"role": int(role), "members": ["user:friend"]}
+        return self._try("admin", "zone-a", "CreateRoleBinding", domain=domain, binding_id="one", spec=spec)
 
     def _try(self, who: str, at: str, method: str, **fields: Any) -> CallOutcome:
         return self._send(who, at, method, request_for(method, fields))
@@ -354,6 +366,16 @@ def _tokens(answer: CallOutcome) -> Iterator[tuple[str, str]]:
         for field in ("next_page_token", "resume_token"):
             if token := getattr(reply, field, ""):
                 yield field.removeprefix("next_"), token
+
+
+@pytest.mark.parametrize("role", INDEPENDENT_ROLES, ids=lambda role: role.label)
+def test_admin_may_grant_an_independent_role(role: Role) -> None:
+    zone = HostileZone()
+    try:
+        zone.begin(demand="nothing")
+        assert not zone.grant_to_friend("zone-a", role).rejection
+    finally:
+        zone.teardown()  # Checks the invariants.
 
 
 @pytest.mark.timeout(60 * EXAMPLES)
