@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
+
+import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from tests.fleet.fleet import Fleet
@@ -96,3 +99,33 @@ def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(fleet: Fleet) 
     assert fleet.root.node_ids() == ["by-hand", "gw-1"]
     assert "-2" not in ctl("get domains -o name").out
     ctl("diff --prune -f", files)
+
+
+@pytest.mark.parametrize("options", ["", "--take-over"])
+def test_prune_keeps_a_disconnected_site_and_its_resources_until_it_is_retired(fleet: Fleet, options: str) -> None:
+    ctl, files, zone = fleet.root.ctl, fleet.directory / "files", fleet.add_controller("zone")
+    ctl("create policy global/base --config app:port=5060")
+    ctl("create policy zone/radio --config app:channel=1")
+    ctl("create node gw-1 --domain zone")
+    ctl("export", files)
+    (files / "owner.yaml").write_text("owner: network-team\n")
+    ctl("apply --yes -f", files)
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+    shutil.rmtree(files / "zone")
+
+    plan = ctl(f"diff --prune {options} -f", files, code=ExitCode.DIFFERENT).out
+    refusal = ctl(f"apply --prune --yes {options} -f", files, code=1).err
+    fleet.heal(zone)
+    fleet.advance(seconds=30)
+
+    assert "cannot apply: domain zone has its own controller, zone-control" in plan
+    assert "`souverixctl federation retire zone`" in refusal
+    for controller in (fleet.root, zone):
+        for resource in ("domain zone", "policy zone/radio", "node gw-1"):
+            controller.ctl(f"get {resource}")
+    assert "zone" not in ctl("get domains --retired").out
+
+    ctl("federation retire zone --reason closed --force --yes")
+    assert "no changes" in ctl("apply --prune --yes -f", files).err

@@ -13,7 +13,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.features.domains.authority_claims import find_authority_claims
-from controller.features.domains.governance import check_unused, write_domain, write_retirement
+from controller.features.domains.governance import write_domain
 from controller.features.domains.lag_api import find_serving_controller, to_lag_message
 from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
@@ -57,7 +57,13 @@ from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.transfers import authority_key, plan_transfer, require_transferable, unknown_target_error
+from federation.writes.transfers import (
+    authority_key,
+    plan_transfer,
+    require_authority_record,
+    require_transferable,
+    unknown_target_error,
+)
 from souverix.index_lag import record_index_lag, track_index_lag
 from souverix.internal.v1 import records_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, reads_pb2
@@ -393,7 +399,7 @@ class DomainMethods(ServicePart):
     async def delete_domain(
         self, request: domain_pb2.DeleteDomainRequest, caller: Caller
     ) -> domain_pb2.DeleteDomainResponse:
-        """Deletes a domain, and retires it if it has a controller. Raises `WrongState` for the root domain."""
+        """Deletes an empty domain. Raises `WrongState` if the domain is the root or has its own controller."""
         domain = parse_resource_id(request.name, "domains")
         check_text(request.reason, "reason")
         record = self._state.authority.records.get(domain)
@@ -406,12 +412,16 @@ class DomainMethods(ServicePart):
         def decide(context: WriteContext) -> None:
             check_domain(context.proposal, domain)
             check_etag(request.etag, compute_domain_etag(context.proposal, domain), f"domains/{domain}")
+            # A disconnected site can have nodes and writes that this controller does not know of.
+            if controller := require_authority_record(self._state, domain).controller:
+                raise WrongState(
+                    f"cannot delete domain {domain}: it has its own controller, {controller}",
+                    domain=domain,
+                    next_step=f"to close the site permanently, run `souverixctl federation retire {domain}`",
+                )
             now = timestamp(context.proposal.wall_ms)
             tombstone = records_pb2.Existence(exists=False, reason=request.reason, time=now)
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
-            if record is not None and record.controller:
-                check_unused(self._replica, domain)
-                write_retirement(context, domain, request.reason or "deleted")
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 

@@ -106,7 +106,7 @@ class DomainGovernance(ServicePart):
                     "the subdomains too",
                 )
             if not request.force:
-                check_unused(self._replica, domain)
+                _check_unused(self._replica, domain)
             write_retirement(context, domain, request.reason)
 
         # The parent of a retired domain may be retired itself.
@@ -128,7 +128,7 @@ def write_retirement(context: WriteContext, domain: str, reason: str) -> None:
     retire_domain(context.write, context.proposal.state, retirement)
 
 
-def check_unused(replica: Replica, domain: str) -> None:
+def _check_unused(replica: Replica, domain: str) -> None:
     """Raises `WrongState` if a domain or a descendant is known to be in use. A disconnected site counts as unused."""
     state, freshness = replica.state, get_current_freshness(replica)
     table, live_view = state.authority, replica.live_view(time.monotonic())

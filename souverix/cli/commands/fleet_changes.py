@@ -234,11 +234,27 @@ def _plan_prunes(session: Session, owner: str, declarations: Sequence[Declaratio
             for resource in reversed(list_resources(session, kind, filter=owner_filter))
             if get_owner(resource) == owner and resource.name not in names
         ]
-        if kind is POLICIES:
+        if kind is KINDS["domain"]:
+            prunes = list(map(_protect_controller, prunes))
+        elif kind is POLICIES:
             prunes = [replace(prune, active_specs=_fetch_active_specs(session, prune.before)) for prune in prunes]
             prunes.sort(key=partial(list_precedences, depths=fetch_domain_depths(session)))
         changes += prunes
     return changes
+
+
+def _protect_controller(prune: ResourceChange) -> ResourceChange:
+    """Blocks the deletion of a domain that has its own controller.
+
+    The controller would reject it too, but only after the site's nodes, policies and role bindings had been pruned.
+    """
+    domain = prune.before
+    if not (controller := domain.authority.record.controller):
+        return prune
+    next_step = "declare the domain in the files again"
+    if domain.parent:
+        next_step += f", or close the site permanently with `souverixctl federation retire {domain.id}`"
+    return replace(prune, blocker=BadInput(f"domain {domain.id} has its own controller, {controller}", next_step))
 
 
 def _fetch_active_specs(session: Session, policy: policy_pb2.Policy) -> list[policy_pb2.PolicySpec]:

@@ -106,13 +106,14 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
 
     A document such as `owner: network-team` sets the owner of all resources in the files, which is recorded in the
     souverix/owner label. --prune deletes only that owner's resources, and files with a different owner cannot change
-    them.
+    them. A domain that has its own controller is never pruned; use `federation retire`. If any change is refused,
+    nothing is pruned.
 
     A policy is pruned only after the other policies for its nodes that declare the same components have finished
     rolling out. The command does not wait for rollouts or deferred prunes, and they do not affect its exit code.
 
     A write or prune that would overwrite a manual change or an open conflict is refused. The other changes are applied,
-    nothing is pruned, and the exit code is 12. Make the same change in the files, or pass --take-over.
+    and the exit code is 12. Make the same change in the files, or pass --take-over.
 
     If a resource is modified concurrently, its change is rejected, the other changes are still applied, and the exit
     code is 1. It is safe to run the command again.
@@ -140,7 +141,7 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
 
 
 def _confirm_changes(session: Session, changes: Sequence[ResourceChange], *, yes: bool) -> None:
-    if _keeps_manual_change(changes):
+    if _has_refused_change(changes):
         changes = [change for change in changes if change.action != "delete"]
     node_count = count_affected_nodes(session, changes)
     change_count = sum(not change.blocker for change in changes)
@@ -150,9 +151,12 @@ def _confirm_changes(session: Session, changes: Sequence[ResourceChange], *, yes
         click.confirm(f"Apply {format_count(change_count, 'change')}?", abort=True, err=True)
 
 
-def _keeps_manual_change(changes: Sequence[ResourceChange]) -> bool:
-    """Returns whether a change is refused. Nothing is pruned then, because it may replace a pruned resource."""
-    return any(isinstance(change.blocker, ManualChangeKept) for change in changes)
+def _has_refused_change(changes: Sequence[ResourceChange]) -> bool:
+    """Returns whether a change is refused, in which case nothing is pruned.
+
+    An undeclared resource may still be needed, because its replacement was refused or its domain is kept.
+    """
+    return any(change.blocker for change in changes)
 
 
 def _record_unchanged(session: Session, recordings: Sequence[ResourceChange]) -> None:
@@ -170,7 +174,7 @@ def _apply_changes(session: Session, changes: Sequence[ResourceChange]) -> None:
     output = session.output
     receipts, failures, deferred_prunes, skipped_prunes = [], [], {}, []
     pending_changes = {change.name: change for change in changes}
-    skips_pruning = _keeps_manual_change(changes)
+    skips_pruning = _has_refused_change(changes)
     with output.progress() as progress:
         for change in progress.track(changes, description="applying"):
             try:
@@ -291,7 +295,7 @@ def _preview_change(
     """Returns a change's blockers and rollout plan, both as JSON fields and as lines of text."""
     if change.blocker:
         return {"blocker": change.blocker.message}, [f"cannot apply: {change.blocker.message}"]
-    if change.action == "delete" and _keeps_manual_change(changes):
+    if change.action == "delete" and _has_refused_change(changes):
         return {"blocker": _SKIPPED_PRUNE}, [_SKIPPED_PRUNE]
     fields, lines = dict[str, Any](), list[str]()
     if change.kind is not POLICIES:

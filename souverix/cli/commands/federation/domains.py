@@ -250,8 +250,8 @@ RETIRED_COLUMNS: Columns = {
 DOMAINS.add_describe()
 DOMAINS.add_set("--display-name 'Zone A3' --tag lab")
 DOMAINS.add_delete(
-    "Exits with code 4 if the domain still has nodes or subdomains, or if its controller is "
-    "connected. Deleting a domain that has a controller retires both; see `federation retire`."
+    "Exits with code 4 if the domain still has nodes or subdomains, or has its own controller. To close a site "
+    "that has a controller, use `federation retire`."
 )
 add_edit(DOMAINS)
 add_label(DOMAINS)

@@ -274,13 +274,22 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
     assert id_conflict_reason(root.state, "other", "zone-control", "global")
 
 
-async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: ControllerTree) -> None:
+async def test_site_cannot_be_deleted_whether_or_not_it_is_connected(tree: ControllerTree) -> None:
     region, deletion = tree["region"], domain_pb2.DeleteDomainRequest(name="domains/zone")
     await region.api.delete_node(node_pb2.DeleteNodeRequest(name="nodes/n1"), ALICE)
-    with pytest.raises(WrongState, match="zone-control is connected"):
+    with pytest.raises(WrongState, match="has its own controller, zone-control"):
         await region.api.delete_domain(deletion, ALICE)
     await close_zone(tree)
-    await region.api.delete_domain(deletion, ALICE)
+    with pytest.raises(WrongState, match="has its own controller, zone-control"):
+        await region.api.delete_domain(deletion, ALICE)
+
+    assert await domains(region) == ["global", "region", "zone"]
+
+
+async def test_name_of_a_retired_site_cannot_be_reused(tree: ControllerTree) -> None:
+    region = tree["region"]
+    await close_zone(tree)
+    await retire(region, "zone")
     await shows(tree["global"])
 
     shutil.rmtree(tree["zone"].directory)
