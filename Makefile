@@ -26,7 +26,7 @@ SEED ?=
 DURATION_S ?= 600
 PLANTED ?=
 BENCH ?=
-# With CHECK=1, the demo and the tour verify their own output and exit.
+# With CHECK=1, the demo verifies its own output and exits.
 CHECK ?=
 # The demo's event log backend: etcd or sqlite. By default, etcd if it is available.
 LOG =
@@ -43,7 +43,7 @@ UV_INSTALL := $(UV) pip install --quiet --constraint requirements.lock --build-c
 INSTALL_TOOLS := @$(PYTHON) tools/install.py
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools tour pictures docs lock packages release image clean help
+.PHONY: setup tools browser-files proto lint test test-process sim ground-truth chaos bench demo demo-tools pictures docs lock packages release image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -120,9 +120,6 @@ demo: ## start a federation with sample data and a console; needs only Python
 demo-tools:
 	$(if $(filter sqlite,$(LOG)),,$(INSTALL_TOOLS) etcd)
 	$(if $(CHECK),$(INSTALL_TOOLS) grpcurl)
-
-tour: setup tools ## show a partition, a failover, a rollout and an air gap, and keep the controllers running
-	$(BIN)/python -m tools.tour$(if $(CHECK), --check)
 
 pictures: setup tools ## take console screenshots: make pictures TO=build/pictures
 	$(BIN)/python -m tests.release.console.pictures $(TO)

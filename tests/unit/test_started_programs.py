@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 UNSAFE_START = re.compile(r'sys\.executable,\s*(\*\()?"-[mc]"|^[^#`\n]*python3? -[mc]? ', re.MULTILINE)
 
 #: What is installed on hosts, or starts such programs.
-SHIPPED = ("controller", "souverix", "deploy", "tools/lab", "tools/tour")
+SHIPPED = ("controller", "souverix", "deploy", "tools/lab")
 
 
 def test_python_is_never_started_with_the_working_directory_on_its_path() -> None:

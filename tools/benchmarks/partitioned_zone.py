@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import contextmanager
 
 import grpc
 
-from controller.eventlog.embedded_etcd import EmbeddedEtcd
 from controller.eventlog.etcd.access import EtcdAccess
 from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Identity, StreamId
@@ -18,7 +17,6 @@ from tools.benchmarks.report import print_progress
 from tools.benchmarks.zone_log import ZoneLogWriter, write_zone_log
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
-from tools.lab.processes import find_program
 from tools.lab.stubs import Stub
 
 #: Maximum time for the start of the zone. It has no snapshot, so it replays the whole log, at about 40 µs per event.
@@ -28,13 +26,11 @@ REGION = "region-a"
 ZONE = "edge-zone-a1"
 
 
-def plans(sync_mode: str, zone_log: str = "etcd") -> list[DomainPlan]:
-    """Returns the plans of region and zone. With `zone_log` "embedded", the zone has its own etcd, as an edge zone
-    does.
-    """
+def plans(sync_mode: str) -> list[DomainPlan]:
+    """Returns the plans of region and zone."""
     return [
         DomainPlan(REGION, kind="region", level="regional"),
-        DomainPlan(ZONE, parent=REGION, sync_mode=sync_mode, log=zone_log),
+        DomainPlan(ZONE, parent=REGION, sync_mode=sync_mode, log="etcd"),
     ]
 
 
@@ -65,21 +61,14 @@ async def _write(federation: LocalFederation, events: int) -> ZoneLogWriter:
         for line in federation.config_path(ZONE).read_text().splitlines()
         if line.startswith("root_public_key")
     )
-    async with AsyncExitStack() as stack:
-        if federation.plan(ZONE).log == "embedded":
-            etcd = EmbeddedEtcd(find_program("etcd"), federation.data_dir(ZONE) / "etcd")
-            await stack.enter_async_context(etcd)
-            access = etcd.access
-        else:
-            access = EtcdAccess([federation.etcd_endpoint(ZONE)])
-        return await write_zone_log(
-            access,
-            federation.log_prefix(ZONE),
-            Identity(controller, ZONE, "1"),
-            Ed25519Signer.load(federation.directory / f"{controller}.pem"),
-            bytes.fromhex(root),
-            events,
-        )
+    return await write_zone_log(
+        EtcdAccess([federation.etcd_endpoint(ZONE)]),
+        federation.log_prefix(ZONE),
+        Identity(controller, ZONE, "1"),
+        Ed25519Signer.load(federation.directory / f"{controller}.pem"),
+        bytes.fromhex(root),
+        events,
+    )
 
 
 @contextmanager

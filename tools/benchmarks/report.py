@@ -8,7 +8,6 @@ import math
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 #: The number of runs. The median of five tolerates two outliers.
@@ -16,29 +15,6 @@ RUNS = 5
 
 #: Number of significant digits.
 SIGNIFICANT_DIGITS = 4
-
-
-@dataclass(slots=True)
-class Measure:
-    """One result: the median of its runs, the target, and the baseline's median."""
-
-    name: str
-    unit: str
-    target: float
-    runs: list[float] = field(default_factory=list)
-    plain: list[float] = field(default_factory=list)
-
-    def row(self) -> dict[str, Any]:
-        """Returns the row as it is printed."""
-        middle, beside = sorted(self.runs)[len(self.runs) // 2], sorted(self.plain)
-        return {
-            "measure": self.name,
-            "value": rounded(middle),
-            "unit": self.unit,
-            "target": self.target,
-            "reached": middle <= self.target,
-            "plain": rounded(beside[len(beside) // 2]) if beside else None,
-        }
 
 
 def build_report(

@@ -1,6 +1,6 @@
 """A whole federation on this machine: etcds, controllers and agents as real processes on loopback.
 
-Used by the demo, the tour, the end-to-end tests and the benchmarks. Files and addresses are in `layout`.
+Used by the demo, the end-to-end tests and the benchmarks. Files and addresses are in `layout`.
 
 By default, the federation is installed as the documentation describes: `init` creates the root, and all other
 controllers, replicas and nodes join with tokens. Joining needs a running controller, so each member is installed when

@@ -16,13 +16,13 @@ ROOT = Path(__file__).resolve().parents[3]
 #: A call that mentions one of these names does not run `souverixctl`.
 OTHER_PROGRAMS = {"grpcurl", "run_controller"}
 SUFFIXES = {".py", ".md", ".proto", ".html", ".yaml", ".yml", ".toml", ".sh", ".txt", ".json", ""}
-#: A line that begins with the program's name, or in the tour with `{ctl}`, and what stands before it.
-LINE = re.compile(r"""(\S?)([ \t]*)(?:(?<![\w/.-])souverixctl|\{ctl\}) ((?:[a-z]|--)[^`\n;,()<>|#…\\]*)""")
+#: A line that begins with the program's name, and what stands before it.
+LINE = re.compile(r"""(\S?)([ \t]*)(?<![\w/.-])souverixctl ((?:[a-z]|--)[^`\n;,()<>|#…\\]*)""")
 
 
 def lines_in(path: Path) -> Iterator[list[str]]:
     text = path.read_text(errors="replace")
-    if "souverixctl" not in text and "{ctl}" not in text:
+    if "souverixctl" not in text:
         return
     text = re.sub(r"[ \t]*\\\n\s*", " ", text)  # continued in a shell
     text = re.sub(r'(?<= )"\n\s*f?"|"\n\s*f?"(?= )', "", text)  # continued in Python

@@ -1,1 +1,0 @@
-"""`make tour`: a scripted walkthrough of a federation of real processes on this machine."""
