@@ -75,8 +75,11 @@ def find_absences(domains: Sequence[domain_pb2.Domain], root: str = "", now_s: f
     verdicts: dict[str, bool] = {}
     for domain in filter(_is_unreachable, domains):
         parent_verdict = verdicts.get(domain.parent)
-        verdict = verdicts[domain.id] = parent_verdict is not False and is_on_schedule(domain, opportunistic, now_s)
-        if domain.id == root or (verdict != parent_verdict and (not root or root in domain.path)):
+        # The controller sets a domain's schedule only if no link on the route has failed.
+        is_behind_failure = parent_verdict is False and not _has_schedule(domain)
+        verdict = verdicts[domain.id] = not is_behind_failure and is_on_schedule(domain, opportunistic, now_s)
+        has_own_cause = verdict != parent_verdict or domain.air_gap.domain == domain.id
+        if domain.id == root or (has_own_cause and (not root or root in domain.path)):
             (on_schedule if verdict else unexpected).append(domain)
     return Absences(on_schedule, unexpected)
 
