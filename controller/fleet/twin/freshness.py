@@ -32,14 +32,14 @@ from typing import NamedTuple, Protocol
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
-from controller.fleet.connectivity.schedule import LATEST_MS, Schedule, grace_s
+from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, LATEST_MS, Schedule, grace_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
 from controller.fleet.log_rollback import list_unfinished_records
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
-    get_manual_allowance_ms,
+    get_allowance_ms,
     get_recorded_down_since_ms,
     is_continuous_link,
     is_manual,
@@ -311,13 +311,12 @@ class Freshness:
         if (air_gap := self.find_air_gap(domain)) is not None:
             return not air_gap.is_overdue
         hops = self._hops_to(domain)
-        down_hops = [
-            hop for position, hop in enumerate(hops, 1) if self.get_link_down_since_ms(hop, hops[position:]) is not None
+        verdicts = [
+            self._is_closed_as_planned(hop, since_ms)
+            for position, hop in enumerate(hops, 1)
+            if (since_ms := self.get_link_down_since_ms(hop, hops[position:])) is not None
         ]
-        return bool(down_hops) and not any(
-            is_continuous_link(self._state.authority, hop) or recorded_link(self._state, hop).reason == SYNC_OVERDUE
-            for hop in down_hops
-        )
+        return bool(verdicts) and all(verdicts)
 
     def find_air_gap(self, domain: str) -> AirGap | None:
         """Returns the air gap on the route to a domain, or None if there is none or any other link has failed.
@@ -522,6 +521,16 @@ class Freshness:
             return "is air-gapped" + (", and its sync is overdue" if air_gap.is_overdue else "")
         return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"
 
+    def _is_closed_as_planned(self, hop: Hop, since_ms: int) -> bool:
+        """Returns whether a link's sync mode allows it to be down since `since_ms`, which is 0 if it was never up."""
+        tree, link = self._state.authority, recorded_link(self._state, hop)
+        if is_continuous_link(tree, hop) or link.reason == SYNC_OVERDUE:
+            return False
+        if link.HasField("next_sync_time"):
+            return True
+        allowance_ms = get_allowance_ms(tree, hop, 0 if is_manual(tree, hop) else DEFAULT_FREQUENCY_S) or math.inf
+        return self.now_ms < (since_ms or self._get_create_ms(hop.domain)) + allowance_ms
+
     def _compute_air_gap(self, domain: str) -> AirGap | None:
         tree, hops = self._state.authority, self._hops_to(domain)
         if not any(is_manual(tree, hop) for hop in hops):
@@ -534,7 +543,7 @@ class Freshness:
             if (since_ms := self.get_link_down_since_ms(hop)) is None:
                 continue
             if is_manual(tree, hop):
-                allowance_ms += get_manual_allowance_ms(tree, hop) or math.inf
+                allowance_ms += get_allowance_ms(tree, hop) or math.inf
                 air_gap = self._build_air_gap(hop, since_ms, allowance_ms)
                 if air_gap.is_overdue:
                     break

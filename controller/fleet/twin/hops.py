@@ -79,8 +79,8 @@ def is_behind_air_gap(state_view: StateView, domain: str) -> bool:
     return any(is_manual(table, hop) for hop in hops_between(table, own_domain, domain))
 
 
-def get_manual_allowance_ms(table: AuthorityTable, hop: Hop, default_frequency_s: float = 0) -> int:
-    """Returns how old the data from a manual link may be before its sync is overdue, or 0 without a frequency."""
+def get_allowance_ms(table: AuthorityTable, hop: Hop, default_frequency_s: float = 0) -> int:
+    """Returns how old the data from an unscheduled link may be before it is overdue, or 0 without a frequency."""
     frequency_ms = table.records[hop.domain].sync.frequency.ToMilliseconds()
     return int(OVERDUE_INTERVALS * (frequency_ms or default_frequency_s * 1000))
 
@@ -88,7 +88,7 @@ def get_manual_allowance_ms(table: AuthorityTable, hop: Hop, default_frequency_s
 def estimate_air_gap_delay_ms(table: AuthorityTable, own_domain: str, domain: str) -> int:
     """Returns how long a change may normally take to cross the manual links to a domain, or 0 if there are none."""
     return sum(
-        get_manual_allowance_ms(table, hop, DEFAULT_MANUAL_FREQUENCY_S)
+        get_allowance_ms(table, hop, DEFAULT_MANUAL_FREQUENCY_S)
         for hop in hops_between(table, own_domain, domain)
         if is_manual(table, hop)
     )

@@ -25,7 +25,7 @@ from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
     get_controller_chain,
-    get_manual_allowance_ms,
+    get_allowance_ms,
     get_recorded_down_since_ms,
     is_manual,
     recorded_link,
@@ -72,7 +72,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     hop = Hop(controller, parent, domain) if is_upstream else Hop(parent, controller, domain)
     if is_manual(authority, hop):
         # Only the bundle ledger shows whether the bundles from an idle parent still arrive.
-        is_monitored = not is_upstream and get_manual_allowance_ms(authority, hop)
+        is_monitored = not is_upstream and get_allowance_ms(authority, hop)
         return _check_air_gap(context, hop, parent_domain) if is_monitored else CheckResult()
     since_ms = get_recorded_down_since_ms(state_view, hop)
     if since_ms is None or is_revoked(committed_state(state_view), hop.far):
